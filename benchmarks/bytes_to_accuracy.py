@@ -21,16 +21,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.cluster.load import load_cluster
-from geartrain.cost.compute import ROOFLINE
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import NotFinite
-from geartrain.runtime.loop import Training
-from geartrain.runtime.targets import Targets
-from geartrain.runtime.worker import Batch, Batches
+from geartrain.common.errors import NotFinite
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
-from geartrain.tasks.data import DealtBatches
-from geartrain.tasks.digits import Digits
+from geartrain.training.core.worker import Batch, Batches
+from geartrain.training.early_stopping import Targets
+from geartrain.training.trainer import Training
 
 RATES = (4.0, 2.0, 1.0, 0.5, 0.25, 0.125)
 SEEDS = (0, 1, 2)

@@ -13,11 +13,11 @@ import argparse
 import os
 from dataclasses import dataclass
 
-from geartrain.cluster import load_cluster
-from geartrain.collectives.choice import Choice, measure
-from geartrain.engines.real import RealEngine
-from geartrain.runtime.context import Context
-from geartrain.units import format_size, parse_size
+from geartrain.common.units import format_size, parse_size
+from geartrain.distributed.collectives.choice import Choice, measure
+from geartrain.engines.real.engine import RealEngine
+from geartrain.perf.cluster import load_cluster
+from geartrain.training.core.context import Context
 
 KINDS = ("all_reduce", "reduce_scatter", "all_gather", "broadcast", "reduce")
 

@@ -27,17 +27,17 @@ from synchronous_vs_ddp import Fixed, Mlp
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
-from geartrain.cluster import load_cluster
-from geartrain.cluster.placement import Placement
-from geartrain.engines.real import RealEngine
-from geartrain.engines.recording import RecordingGroup
-from geartrain.runtime.attachment import GradientAttachment
-from geartrain.runtime.context import Context
-from geartrain.runtime.task_worker import TaskWorker
-from geartrain.runtime.tracing import task_workload
+from geartrain.common.torch_compat import enter_group
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.real.recording_group import RecordingGroup
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.strategies.powersgd import LowRankExchange, PowerSGD
-from geartrain.torch_private import enter_group
+from geartrain.strategies.compressed.powersgd import LowRankExchange, PowerSGD
+from geartrain.training.core.context import Context
+from geartrain.training.core.hooks import GradientAttachment
+from geartrain.training.core.task_worker import TaskWorker
 
 RANK, BUCKET = 2, 25 * 2**20
 TIME_BAR, LOSS_BAR, BYTES_BAR = 1.05, 1e-4, 0.03

@@ -23,19 +23,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.cluster import Cluster, Device, NodeGroup, Placement, Star, Wire
-from geartrain.cost.compute import Roofline, Work
-from geartrain.engines.emulated import EmulatedEngine
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.record.means import MeanStep, mean_step
-from geartrain.record.split import split
-from geartrain.runtime.charging import charge
-from geartrain.runtime.context import Context
-from geartrain.runtime.loop import Training
-from geartrain.runtime.worker import Batch, Batches, Task
+from geartrain.common.units import format_time, parse_rate, parse_size
+from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.perf.capture.accounting import charge
+from geartrain.perf.cluster import Cluster, Device, NodeGroup, Placement, Star, Wire
+from geartrain.perf.compute.compute import Roofline, Work
+from geartrain.perf.trace.means import MeanStep, mean_step
+from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
-from geartrain.tasks.data import DealtBatches
-from geartrain.units import format_time, parse_rate, parse_size
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.trainer import Training
 
 BAR, FACTOR, BUSY = 0.60, 5.0, 0.80
 FLOPS = 1e9  # of the device: a gigaflop is a second

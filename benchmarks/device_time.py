@@ -45,29 +45,29 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.calibration.contention import TimeSharing, shared
-from geartrain.calibration.effort import QUICK, USUAL
-from geartrain.calibration.kernels import measure_profile
-from geartrain.calibration.operations import measure_operations, quietest
-from geartrain.calibration.overheads import PHASES
-from geartrain.calibration.quiet_host import QuietHost
-from geartrain.calibration.recording import Recorded, record_step
-from geartrain.cluster import local_cluster
-from geartrain.cluster.measured import Measurements
-from geartrain.cost.profile import Profile, Profiled
-from geartrain.cost.table import Table
-from geartrain.engines.real import RealEngine
-from geartrain.models.gpt2 import GPT2Size, gpt2
-from geartrain.models.resnet import resnet18
-from geartrain.predict.closed import predict
-from geartrain.predict.question import Question
-from geartrain.runtime.context import Context
-from geartrain.runtime.loop import Training
-from geartrain.runtime.tracing import task_workload
-from geartrain.runtime.worker import Batch, Batches, Task
+from geartrain.analysis.calibration.contention import TimeSharing, shared
+from geartrain.analysis.calibration.effort import QUICK, USUAL
+from geartrain.analysis.calibration.kernels import measure_profile
+from geartrain.analysis.calibration.operations import measure_operations, quietest
+from geartrain.analysis.calibration.overheads import PHASES
+from geartrain.analysis.calibration.quiet_host import QuietHost
+from geartrain.analysis.calibration.recording import Recorded, record_step
+from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.question import Question
+from geartrain.engines.real.engine import RealEngine
+from geartrain.models.tasks import get_task
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
+from geartrain.models.zoo.resnet import resnet18
+from geartrain.perf.cluster import local_cluster
+from geartrain.perf.cluster.measured import Measurements
+from geartrain.perf.compute.profile import Profile, Profiled
+from geartrain.perf.compute.table import Table
 from geartrain.strategies import parse
-from geartrain.tasks import get_task
-from geartrain.tasks.data import DealtBatches
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.trainer import Training
 
 BARS = {1: (0.08, 0.15), 2: (0.10, 0.20), 4: (0.10, 0.20)}
 SIMULATED = 3  # steps, of which the first is left out

@@ -16,12 +16,12 @@ from statistics import median
 import torch
 import torch.distributed as dist
 
-from geartrain.cluster import Cluster, Device, Matrix, NodeGroup, Star, Wire
-from geartrain.collectives.ring import ring_all_reduce
-from geartrain.cost.collectives import plan_collective
-from geartrain.engines.emulated import EmulatedEngine
-from geartrain.record.log import RunRecord
-from geartrain.runtime.context import Context
+from geartrain.distributed.collectives.ring import ring_all_reduce
+from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.perf.cluster import Cluster, Device, Matrix, NodeGroup, Star, Wire
+from geartrain.perf.comm.collectives import plan_collective
+from geartrain.perf.trace.log import RunRecord
+from geartrain.training.core.context import Context
 
 TRIES = 5
 

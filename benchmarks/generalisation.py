@@ -31,12 +31,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.cluster.load import load_cluster
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.runtime.context import Context
-from geartrain.runtime.worker import Batch, Batches, Service, Task
-from geartrain.strategies.async_sgd import AsyncSGD
-from geartrain.tasks.digits import Digits
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.strategies.servers.async_sgd import AsyncSGD
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Batch, Batches, Service, Task
 
 DELAYS = (0, 1, 4, 16, 64)
 UPDATES = 2210

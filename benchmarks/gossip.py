@@ -15,15 +15,15 @@ import time
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from geartrain.cluster import load_cluster
-from geartrain.cost.compute import Constant
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.record.log import RunRecord
-from geartrain.runtime.loop import Training
-from geartrain.runtime.targets import Targets
-from geartrain.runtime.worker import Batch, Batches
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute import Constant
+from geartrain.perf.trace.log import RunRecord
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
+from geartrain.training.core.worker import Batch, Batches
+from geartrain.training.early_stopping import Targets
+from geartrain.training.trainer import Training
 
 BAR = 240.0
 """Seconds for a run."""

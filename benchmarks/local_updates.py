@@ -34,18 +34,18 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
-from geartrain.cluster import load_cluster
-from geartrain.cost.compute import Roofline
-from geartrain.engines.emulated import EmulatedEngine
-from geartrain.engines.real import RealEngine
-from geartrain.engines.recording import RecordingGroup
-from geartrain.record.split import split
-from geartrain.runtime.context import Context
-from geartrain.runtime.loop import Training
-from geartrain.runtime.worker import Batch, Task
+from geartrain.common.torch_compat import enter_group
+from geartrain.common.units import parse_rate
+from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.real.recording_group import RecordingGroup
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
-from geartrain.torch_private import enter_group
-from geartrain.units import parse_rate
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Batch, Task
+from geartrain.training.trainer import Training
 
 PERIOD, SWITCH = 4, 8
 BAR, LOSS_BAR, EXPOSED_BAR = 1.05, 1e-5, 0.1

@@ -25,22 +25,22 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.cluster import load_cluster
-from geartrain.cluster.placement import Placement
-from geartrain.cost.compute import ROOFLINE
-from geartrain.cost.memory import total
-from geartrain.engines.real import RealEngine
-from geartrain.models.gpt2 import GPT2Size, gpt2
-from geartrain.models.resnet import resnet18
-from geartrain.runtime.context import Context
-from geartrain.runtime.loop import Training
-from geartrain.runtime.memory import measured_peak
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.tracing import task_workload
-from geartrain.runtime.worker import Batch, Batches, Task
+from geartrain.common.units import format_size
+from geartrain.engines.real.engine import RealEngine
+from geartrain.models.tasks import get_task
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
+from geartrain.models.zoo.resnet import resnet18
+from geartrain.perf.capture.memory_tracker import measured_peak
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import ROOFLINE
+from geartrain.perf.memory import total
 from geartrain.strategies import parse
-from geartrain.tasks import get_task
-from geartrain.units import format_size
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.trainer import Training
 
 BAR = 0.10
 CLUSTER = load_cluster("local")

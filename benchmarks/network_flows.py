@@ -15,8 +15,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from geartrain.sim.network import Network
-from tests.sim.maxmin_reference import certify, drive, tree_load
+from geartrain.engines.simulated.core.network import Network
+from tests.engines.simulated.maxmin_reference import certify, drive, tree_load
 
 LIMIT = 5.0
 

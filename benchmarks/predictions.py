@@ -14,14 +14,14 @@ import time
 from collections.abc import Callable, Iterator
 from itertools import cycle, islice, product
 
-from geartrain.cluster import load_cluster
+from geartrain.analysis.predict.change import changed
+from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.question import Question
+from geartrain.analysis.sweep.axis import parse_vary
+from geartrain.analysis.sweep.run import sweep
 from geartrain.models import get_workload
-from geartrain.predict.change import changed
-from geartrain.predict.closed import predict
-from geartrain.predict.question import Question
+from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
-from geartrain.sweep.axis import parse_vary
-from geartrain.sweep.run import sweep
 
 PREDICTIONS, POINTS = 1000, 200
 PREDICTIONS_BAR, SWEEP_BAR = 10.0, 60.0

@@ -3,7 +3,7 @@
     git clone https://github.com/MooreThreads/SimuMax
     python benchmarks/profile_b200.py SimuMax/configs/system/b200_bf16_ceperm.json
 
-It writes geartrain/cost/profiles/b200.json.
+It writes geartrain/perf/compute/profiles/b200.json.
 
     products, attention    their measured shares of the peak, as times in the profile's table
     at other shapes        the median of these shares
@@ -23,11 +23,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, get_args
 
-from geartrain.cluster import load_device
-from geartrain.cost.curves import ProductFit, TimeCurve
-from geartrain.cost.kernel_class import COMPUTING, KernelClass
-from geartrain.cost.profile import SHIPPED, Overheads, Profile
-from geartrain.cost.table import Entry, Key, Table
+from geartrain.perf.cluster import load_device
+from geartrain.perf.compute.curves import ProductFit, TimeCurve
+from geartrain.perf.compute.kernel_class import COMPUTING, KernelClass
+from geartrain.perf.compute.profile import SHIPPED, Overheads, Profile
+from geartrain.perf.compute.table import Entry, Key, Table
 
 SIZES = (1.0, *(float(1 << power) for power in range(16, 35)))
 THEIRS = "SimuMax (release 1.2, configs/system)"

@@ -1,6 +1,6 @@
 """The profiles that are shipped, made of constants that others measured: nothing is measured here.
 
-    python benchmarks/profiles.py             writes geartrain/cost/profiles/*.json
+    python benchmarks/profiles.py             writes geartrain/perf/compute/profiles/*.json
 
     products         2 m n k / rate * (1 + e/m) (1 + e/n) (1 + e/k)      rate = SHARE * peak,  e = 2 rate / memory rate:
                                                                          arithmetic, and moving all three matrices
@@ -8,11 +8,11 @@
     other kernels    bytes / memory rate
     each of them     FIXED more; and HOST seconds of the host before it
 
-SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples (geartrain/studies/universal-perf.toml holds
-them against other batches, devices and models), HOST on the recommendation model of `geartrain.studies.dlrm`.
+SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples (geartrain/analysis/studies/universal-perf.toml holds
+them against other batches, devices and models), HOST on the recommendation model of `geartrain.analysis.studies.dlrm`.
 
 Source: peaks, caches and steps measured by the code of Lin and others (2024, arXiv 2404.12674), as they stand in
-`geartrain.validation`; data sheets for what they did not measure.
+`geartrain.analysis.validation`; data sheets for what they did not measure.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import get_args
 
-from geartrain.cluster import load_device
-from geartrain.cost.curves import ProductFit, TimeCurve
-from geartrain.cost.kernel_class import COMPUTING, KernelClass
-from geartrain.cost.profile import SHIPPED, Overheads, Profile
-from geartrain.studies.dlrm import CHIPS, FIXED
-from geartrain.studies.measured_devices import PEAKS
+from geartrain.analysis.studies.dlrm import CHIPS, FIXED
+from geartrain.analysis.studies.measured_devices import PEAKS
+from geartrain.perf.cluster import load_device
+from geartrain.perf.compute.curves import ProductFit, TimeCurve
+from geartrain.perf.compute.kernel_class import COMPUTING, KernelClass
+from geartrain.perf.compute.profile import SHIPPED, Overheads, Profile
 
 SHARE, HALF = 0.658, 1000.0
 HOST, LAUNCH = 40e-6, 4e-6

@@ -17,14 +17,14 @@ import sys
 import time
 from dataclasses import dataclass
 
-from geartrain.cluster import load_cluster
-from geartrain.cluster.placement import Placement
-from geartrain.cost.compute import Roofline
-from geartrain.engines.simulated import SimulatedEngine
+from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
-from geartrain.runtime.loop import Training
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
-from geartrain.tasks.workload_task import WorkloadTask
+from geartrain.training.trainer import Training
 
 SAMPLES = 32
 

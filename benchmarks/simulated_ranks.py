@@ -21,11 +21,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from geartrain.cluster import load_cluster
-from geartrain.cost.compute import Roofline
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.record.log import RunRecord
-from geartrain.runtime.context import Context
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.log import RunRecord
+from geartrain.training.core.context import Context
 
 
 def all_reduces(ctx: Context, count: int) -> None:

@@ -22,13 +22,13 @@ from pathlib import Path
 
 import torch
 
-from geartrain.cluster import load_cluster
-from geartrain.cost.compute import ROOFLINE
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.runtime.loop import Training
-from geartrain.sim.script import simulate_script
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.engines.simulated.script.run import simulate_script
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
+from geartrain.training.trainer import Training
 
 BAR, BATCH = 1.3, 32
 STRATEGIES = ("synchronous", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
@@ -38,7 +38,7 @@ SCRIPT = """
 import sys
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from geartrain.tasks.digits import Digits
+from geartrain.models.tasks.digits import Digits
 
 dist.init_process_group("gloo")
 rank, size, task = dist.get_rank(), dist.get_world_size(), Digits()

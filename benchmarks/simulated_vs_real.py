@@ -20,17 +20,17 @@ from multiprocessing.queues import Queue
 import torch
 import torch.distributed as dist
 
-from geartrain.cluster import Cluster, NodeOverride, Overrides, Star, Wire, load_cluster
-from geartrain.cost.compute import Measured, Roofline
-from geartrain.cost.table import Table
+from geartrain.analysis.calibration.op_timing import measure_table
 from geartrain.engines.base import Engine
-from geartrain.engines.real import RealEngine
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.runtime.context import Context
-from geartrain.runtime.loop import Training
-from geartrain.runtime.measure import measure_table
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks import get_task
+from geartrain.perf.cluster import Cluster, NodeOverride, Overrides, Star, Wire, load_cluster
+from geartrain.perf.compute.compute import Measured, Roofline
+from geartrain.perf.compute.table import Table
 from geartrain.strategies import parse
-from geartrain.tasks import get_task
+from geartrain.training.core.context import Context
+from geartrain.training.trainer import Training
 
 BATCH = {"characters": 32, "digits": 128}
 BAR = 0.15

@@ -20,13 +20,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from geartrain.cluster.load import load_cluster
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.runtime.loop import Training
-from geartrain.runtime.targets import Targets
-from geartrain.runtime.worker import Task
+from geartrain.analysis.studies.krasulina import Krasulina
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.studies.krasulina import Krasulina
+from geartrain.training.core.worker import Task
+from geartrain.training.early_stopping import Targets
+from geartrain.training.trainer import Training
 from tests.strategies.streamed import Regression
 
 CLUSTER = load_cluster("ethernet-1g")

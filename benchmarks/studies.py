@@ -2,7 +2,7 @@
 
     python benchmarks/studies.py
 
-Writes docs/images/studies/*.svg; nothing is measured. What was read in papers comes from geartrain/studies/*.toml.
+Writes docs/images/studies/*.svg; nothing is measured. What was read in papers comes from geartrain/analysis/studies/*.toml.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 
-from geartrain.planner import lemmas
-from geartrain.report.plot import HEIGHT, Axis, Series, axis_of, line_plot
-from geartrain.report.svg import WIDTH, element, figure, label, line, mark
-from geartrain.studies import convolution_choice, interconnects, llm_scaling, measured_devices, servers
-from geartrain.studies.sharded import SIZES, Layout, Machines, sharded_step
-from geartrain.validation.published import Figure, load_figures
-from geartrain.validation.quantities import bus_bandwidth
+from geartrain.analysis.planner import lemmas
+from geartrain.analysis.report.charts.plot import HEIGHT, Axis, Series, axis_of, line_plot
+from geartrain.analysis.report.charts.svg import WIDTH, element, figure, label, line, mark
+from geartrain.analysis.studies import convolution_choice, interconnects, llm_scaling, measured_devices, servers
+from geartrain.analysis.studies.sharded import SIZES, Layout, Machines, sharded_step
+from geartrain.analysis.validation.published import Figure, load_figures
+from geartrain.analysis.validation.quantities import bus_bandwidth
 
 ROOT = Path(__file__).parents[1]
 OUT = ROOT / "docs" / "images" / "studies"
@@ -31,7 +31,7 @@ Lines = list[tuple[str, Points]]
 
 def published(paper: str, function: str) -> Iterator[Figure]:
     """The figures of a paper that a function predicts."""
-    for one in load_figures(ROOT / "geartrain" / "studies" / f"{paper}.toml").figure:
+    for one in load_figures(ROOT / "geartrain" / "analysis" / "studies" / f"{paper}.toml").figure:
         if one.predict.endswith(f":{function}"):
             yield one
 
@@ -53,7 +53,7 @@ def drawn(title: str, lines: Lines, x: Axis, y: str, *, read: Sequence[int] = ()
     up = up if log is None else replace(up, log=log)
     plot = line_plot(series, x, up, title).partition("<script")[0]
     height = 26 + HEIGHT + ROW * len(series) + 10
-    style = resources.files("geartrain.report").joinpath("style.css").read_text(encoding="utf-8")
+    style = resources.files("geartrain.analysis.report").joinpath("style.css").read_text(encoding="utf-8")
     parts = [
         element("style", style.partition("@media screen")[0] + _rules(style)),
         element("rect", width=float(WIDTH), height=float(height), style="fill: var(--paper)"),

@@ -19,14 +19,14 @@ from typing import Literal
 import torch
 import torch.distributed as dist
 
-from geartrain.cluster import Cluster, Device, NodeGroup, Placement, ServicePlace, Star, Wire
-from geartrain.collectives.aggregation.drive import SwitchedSum, serve
-from geartrain.collectives.ring import ring_all_reduce
-from geartrain.engines.emulated import EmulatedEngine
-from geartrain.record.log import RunRecord
-from geartrain.runtime.context import Context
-from geartrain.strategies.switchml import SwitchML
-from geartrain.studies.switchml_figures import gain_over_ring
+from geartrain.analysis.studies.switchml_figures import gain_over_ring
+from geartrain.distributed.collectives.ring import ring_all_reduce
+from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.perf.cluster import Cluster, Device, NodeGroup, Placement, ServicePlace, Star, Wire
+from geartrain.perf.trace.log import RunRecord
+from geartrain.strategies.servers.switchml import SwitchML
+from geartrain.strategies.servers.switchml.protocol.drive import SwitchedSum, serve
+from geartrain.training.core.context import Context
 
 WORKERS, SIZE, TRIES = 8, 5_000_000, 5
 SWITCH = (ServicePlace("switch", "switch"),)

@@ -19,13 +19,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.cluster import load_cluster
-from geartrain.engines.real import RealEngine
-from geartrain.engines.recording import RecordingGroup
-from geartrain.runtime.context import Context
-from geartrain.runtime.worker import Batch, Batches, Task
-from geartrain.strategies.synchronous import Synchronous
-from geartrain.torch_private import enter_group
+from geartrain.common.torch_compat import enter_group
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.real.recording_group import RecordingGroup
+from geartrain.perf.cluster import load_cluster
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Batch, Batches, Task
 
 WIDTH, BATCH, BUCKET = 512, 32, 2**20
 BAR = 1.05

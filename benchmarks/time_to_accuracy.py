@@ -17,10 +17,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from geartrain.report.reading import Run, read_runs
-from geartrain.report.svg import Scale, element, label, log_ticks, number
-from geartrain.runtime.targets import SMOOTHED
+from geartrain.analysis.report.charts.svg import Scale, element, label, log_ticks, number
+from geartrain.analysis.report.reading import Run, read_runs
 from geartrain.strategies import parse
+from geartrain.training.early_stopping import SMOOTHED
 
 HERE = Path(__file__).parent
 Curves = dict[str, list[tuple[float, float]]]

@@ -27,19 +27,19 @@ import torch
 from torch import nn
 from tuned import SEEDS, best_rate
 
-from geartrain.cluster import Cluster
-from geartrain.cost.compute import Roofline
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import NotFinite
+from geartrain.analysis.validation.quantities import load_table
+from geartrain.common.errors import NotFinite
+from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
-from geartrain.models.gpt2 import GPT2Size, gpt2
-from geartrain.runtime.loop import Training
-from geartrain.runtime.targets import SMOOTHED
+from geartrain.models.tasks.characters import Characters
+from geartrain.models.tasks.digits import Digits
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
-from geartrain.tasks.characters import Characters
-from geartrain.tasks.digits import Digits
-from geartrain.tasks.workload_task import WorkloadTask
-from geartrain.validation.quantities import load_table
+from geartrain.training.early_stopping import SMOOTHED
+from geartrain.training.trainer import Training
 
 CORE = {
     "name": "core",

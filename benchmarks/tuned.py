@@ -23,14 +23,14 @@ from typing import Any
 import torch
 from torch import nn
 
-from geartrain.cluster import Cluster
-from geartrain.cluster.load import load_cluster
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import NotFinite
-from geartrain.runtime.loop import Training
-from geartrain.runtime.targets import Targets
+from geartrain.common.errors import NotFinite
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
+from geartrain.training.early_stopping import Targets
+from geartrain.training.trainer import Training
 
 ACCURACY, SEEDS = 0.95, (1, 2, 3)
 

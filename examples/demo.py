@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import geartrain as gt
-from geartrain.report.page import write_report
+from geartrain.analysis.report.page import write_report
 
 STRATEGIES = [
     gt.ParameterServer(),

@@ -48,7 +48,7 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("emu"):
-        from tests.emu.possible import why_not
+        from tests.engines.emulated.possible import why_not
 
         reason = why_not()
         if reason and os.environ.get("GEARTRAIN_TEST_EMU") == "must":

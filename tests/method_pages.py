@@ -6,10 +6,10 @@ section for each method that has none written by hand.
 
 import re
 
-from geartrain.cli.one_strategy import describe
-from geartrain.runtime.strategy import EFFECTS
-from geartrain.runtime.strategy_text import describe as values
+from geartrain.cli.commands.show_strategy import describe
 from geartrain.strategies import TABLE
+from geartrain.training.core.strategy import EFFECTS
+from geartrain.training.core.strategy_parse import describe as values
 
 
 def effects() -> str:

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.codecs.base import Codec
-from geartrain.exchange.base import Channel, Exchange, Pending
-from geartrain.runtime.context import Context
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.worker import Service, Task, Worker
-from geartrain.schedules.schedule import Schedule
+from geartrain.distributed.compression.base import Codec
+from geartrain.distributed.exchange.base import Channel, Exchange, Pending
+from geartrain.distributed.exchange.schedule import Schedule
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Service, Task, Worker
 
 PAGE = Path(__file__).parents[1] / "docs" / "decisions.md"
 CONTRACTS = {kind.__name__: (kind,) for kind in (Strategy, Worker, Service, Context, Task, Codec, Schedule)}

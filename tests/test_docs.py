@@ -24,11 +24,11 @@ import pytest
 import torch
 import typer
 
-from geartrain import errors
+from geartrain.analysis.report.glossary import TERMS
 from geartrain.cli import main
 from geartrain.cli.app import app
-from geartrain.cluster import list_presets, load_cluster, parse_cluster
-from geartrain.report.glossary import TERMS
+from geartrain.common import errors
+from geartrain.perf.cluster import list_presets, load_cluster, parse_cluster
 from geartrain.strategies import TABLE, parse_list
 from tests import method_pages
 from tests.printed_text import same_line

@@ -80,7 +80,7 @@ def module_name(path: Path) -> str:
 
 
 def part_of(module: str) -> str:
-    """`geartrain.sim.kernel` -> `sim`; the package itself is `__init__`."""
+    """`geartrain.engines.simulated.core.scheduler` -> `sim`; the package itself is `__init__`."""
     return [*module.split("."), "__init__"][1]
 
 
@@ -179,19 +179,27 @@ def test_sideways_pairs_share_a_layer_and_make_no_circle():
 @pytest.mark.parametrize(
     ("text", "module", "fault"),
     [
-        ("from geartrain.runtime import context", "geartrain.strategies.dasgd", None),
-        ("from geartrain.units import seconds", "geartrain.cluster.spec", None),
-        ("from geartrain import __version__", "geartrain.record.folder", None),
-        ("from geartrain import units", "geartrain.cluster.spec", None),
-        ("from . import kernel", "geartrain.sim.network", None),
-        ("from geartrain.codecs import topk", "geartrain.exchange.gather", None),
-        ("import geartrain.sim", "geartrain.emu.relay", "emu must not import sim"),
-        ("from geartrain.exchange import gather", "geartrain.codecs.topk", "codecs must not import exchange"),
-        ("from geartrain import engines", "geartrain.strategies.dasgd", "strategies must not import engines"),
-        ("from geartrain import Strategy", "geartrain.cost.terms", "cost must not import __init__"),
-        ("from ..runtime import context", "geartrain.cost.terms", "cost must not import runtime"),
-        ("def f():\n    from geartrain.sim import kernel", "geartrain.runtime.worker", "runtime must not import sim"),
-        ("if TYPE_CHECKING:\n    import geartrain.cli", "geartrain.report.page", "report must not import cli"),
+        ("from geartrain.training import context", "geartrain.strategies.local.dasgd", None),
+        ("from geartrain.common.units import seconds", "geartrain.perf.cluster.spec", None),
+        ("from geartrain import __version__", "geartrain.perf.trace.folder", None),
+        ("from geartrain import units", "geartrain.perf.cluster.spec", None),
+        ("from . import kernel", "geartrain.engines.simulated.core.network", None),
+        ("from geartrain.distributed.compression import topk", "geartrain.distributed.exchange.gather", None),
+        ("import geartrain.engines.simulated", "geartrain.engines.emulated.relay", "emu must not import sim"),
+        (
+            "from geartrain.distributed.exchange import gather",
+            "geartrain.distributed.compression.topk",
+            "codecs must not import exchange",
+        ),
+        ("from geartrain import engines", "geartrain.strategies.local.dasgd", "strategies must not import engines"),
+        ("from geartrain import Strategy", "geartrain.perf.step_cost", "cost must not import __init__"),
+        ("from ..runtime import context", "geartrain.perf.step_cost", "cost must not import runtime"),
+        (
+            "def f():\n    from geartrain.engines.simulated import kernel",
+            "geartrain.training.core.worker",
+            "runtime must not import sim",
+        ),
+        ("if TYPE_CHECKING:\n    import geartrain.cli", "geartrain.analysis.report.page", "report must not import cli"),
         ("import math", "geartrain.utils", "utils stands in no layer"),
     ],
 )
@@ -219,7 +227,7 @@ def test_low_layers_load_no_torch():
 
 def users_of_torch() -> list[Path]:
     folders = [PACKAGE, *(ROOT / name for name in ("benchmarks", "examples", "tests"))]
-    private = {"torch_compiler.py", "torch_late.py", "test_torch_late.py", "test_torch_private.py"}
+    private = {"torch_compiler.py", "torch_late.py", "test_lazy_dynamo.py", "test_private_api.py"}
     # sim/cuda takes the place of what PyTorch's private names stand for
     apart = {PACKAGE / "torch_private", PACKAGE / "sim" / "cuda"}
     return [path for path in sources(*folders) if path.name not in private and not apart & {*path.parents}]

@@ -54,7 +54,7 @@ def test_import_loads_nothing_heavy():
 
 
 def test_a_verb_stays_a_function_after_the_package_of_its_name_was_imported():
-    done = run("import geartrain, geartrain.predict.closed", "print(geartrain.predict.__module__)")
+    done = run("import geartrain, geartrain.analysis.predict.closed", "print(geartrain.predict.__module__)")
     assert done.stdout == "geartrain.api.predict\n", done.stderr
 
 

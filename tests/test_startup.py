@@ -3,8 +3,8 @@
 import subprocess
 import sys
 
-from geartrain.tasks import get_task
-from geartrain.tasks.shape import task_shape
+from geartrain.models.tasks import get_task
+from geartrain.models.tasks.shape import task_shape
 
 SLOW = {
     "mpmath",

@@ -6,17 +6,17 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
+from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.runner import Comparison, num_runs, run_grid
 from geartrain.api.engines import Emulated, Real, Simulated
 from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
 from geartrain.api.grid import Course, grid_of
 from geartrain.api.progress import GivenProgress, if_wanted
 from geartrain.api.run import LOCAL, Run, runs
-from geartrain.compare.grid import Grid
-from geartrain.compare.runner import Comparison, num_runs, run_grid
-from geartrain.cost.compute import ComputeModel
-from geartrain.errors import ConfigurationError
-from geartrain.record.progress import Progress
-from geartrain.wording import python_words
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.flag_names import python_words
+from geartrain.perf.compute.compute import ComputeModel
+from geartrain.perf.trace.progress import Progress
 
 STRATEGIES = "parameter_server,peer_to_peer,synchronous"
 """What is compared unless strategies are given."""
@@ -128,7 +128,7 @@ def _run_where_asked(grid: Grid, progress: GivenProgress) -> Comparison:
 
     if not isinstance(grid.engine, Real):
         return go()
-    from geartrain.engines.slots.command import everywhere
+    from geartrain.engines.launch.multinode.command import everywhere
 
     return everywhere(go)
 

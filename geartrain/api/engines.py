@@ -7,17 +7,17 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.api.run import ROOFLINE, Run, model_of, shares
-from geartrain.cluster import Cluster, ServicePlace
-from geartrain.cost.compute import ComputeModel
-from geartrain.cost.table import Table
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.resource_limits import check_whole
+from geartrain.common.units import format_time
+from geartrain.common.write import write_together
 from geartrain.engines.base import Engine
-from geartrain.errors import ConfigurationError
-from geartrain.limits import check_whole
-from geartrain.outputs import write_together
-from geartrain.record.files import read_sealed, sealed
-from geartrain.record.log import RunRecord
-from geartrain.runtime.context import Context
-from geartrain.units import format_time
+from geartrain.perf.cluster import Cluster, ServicePlace
+from geartrain.perf.compute.compute import ComputeModel
+from geartrain.perf.compute.table import Table
+from geartrain.perf.trace.files import read_sealed, sealed
+from geartrain.perf.trace.log import RunRecord
+from geartrain.training.core.context import Context
 
 SHAPES = "shapes alone: one walk through the layers is recorded for each number of samples and replayed on every rank"
 
@@ -34,13 +34,13 @@ class Real:
     """
 
     def __init__(self, patience: str | None, max_restarts: int) -> None:
-        from geartrain.engines.launch import parse_patience
+        from geartrain.engines.launch.local import parse_patience
 
         check_whole("--max-restarts", max_restarts, least=0)
         self._patience, self._max_restarts = parse_patience(patience), max_restarts
 
     def __call__(self, cluster: Cluster) -> Engine:
-        from geartrain.engines.real import RealEngine
+        from geartrain.engines.real.engine import RealEngine
 
         return RealEngine(patience=self._patience, max_restarts=self._max_restarts)
 
@@ -70,7 +70,7 @@ class Simulated:
         self._models: dict[str, ComputeModel] = {}
 
     def __call__(self, cluster: Cluster) -> Engine:
-        from geartrain.engines.simulated import SimulatedEngine
+        from geartrain.engines.simulated.engine import SimulatedEngine
 
         text = self.text(cluster)
         if text not in self._models:
@@ -90,7 +90,7 @@ class Simulated:
         return depth + [line for model in self._models.values() for line in model.report()]
 
     def _measure(self) -> Table:
-        from geartrain.runtime.measure import measure_table
+        from geartrain.analysis.calibration.op_timing import measure_table
 
         assert self._task is not None, "shapes alone cannot be measured"
         if self._measured:
@@ -123,8 +123,8 @@ class Emulated(Engine):
     capabilities = frozenset({"real_time"})
 
     def __init__(self, compute: str | ComputeModel | None, patience: str | None) -> None:
-        from geartrain.engines.emulated import EmulatedEngine
-        from geartrain.engines.launch import parse_patience
+        from geartrain.engines.emulated.engine import EmulatedEngine
+        from geartrain.engines.launch.local import parse_patience
 
         self._model = None if compute is None else model_of(compute)
         self._engine = EmulatedEngine(self._model, parse_patience(patience))

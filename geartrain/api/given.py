@@ -9,18 +9,18 @@ from typing import Any, get_args
 
 from torch import nn
 
-from geartrain.cluster import Cluster, load_cluster
-from geartrain.errors import ConfigurationError, UnknownName
-from geartrain.limits import MOST_RANKS, check_whole
+from geartrain.common.errors import ConfigurationError, UnknownName
+from geartrain.common.resource_limits import MOST_RANKS, check_whole
 from geartrain.models import WORKLOADS, get_workload
-from geartrain.models.own import as_model
 from geartrain.models.settings import Settings
-from geartrain.models.traced import Model, traced
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.worker import Task
+from geartrain.models.tasks import get_task
+from geartrain.models.tracing.model import Model, traced
+from geartrain.models.user_model import as_model
+from geartrain.perf.cluster import Cluster, load_cluster
+from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import parse, parse_list
-from geartrain.tasks import get_task
-from geartrain.workload.spec import Workload
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Task
 
 GivenWorkload = str | Workload | Model | nn.Module
 GivenTask = str | Task

@@ -8,19 +8,19 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from geartrain.analysis.compare.grid import Grid
 from geartrain.api.engines import Emulated, Real, Simulated
 from geartrain.api.run import Run, traced
-from geartrain.compare.grid import Grid
-from geartrain.errors import ConfigurationError, RunError, TaskError
-from geartrain.inputs import noted
-from geartrain.limits import MOST_SEED, check_whole, parallel_runs
-from geartrain.record.means import WARM_UP
-from geartrain.runtime.meta import check_room
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.targets import Targets
-from geartrain.runtime.worker import Task, quality
+from geartrain.common.errors import ConfigurationError, RunError, TaskError
+from geartrain.common.read import noted
+from geartrain.common.resource_limits import MOST_SEED, check_whole, parallel_runs
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.models.tracing.meta_device import check_room
+from geartrain.perf.trace.means import WARM_UP
 from geartrain.strategies import parse
-from geartrain.tasks.workload_task import WorkloadTask
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Task, quality
+from geartrain.training.early_stopping import Targets
 
 _Value = TypeVar("_Value")
 

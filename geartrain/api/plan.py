@@ -10,24 +10,24 @@ from typing import Any
 
 from rich.console import Console
 
+from geartrain.analysis.planner.ask import Ask, Candidate, Plan
+from geartrain.analysis.planner.predictor import Told
+from geartrain.analysis.planner.search import plan as find_plan
+from geartrain.analysis.planner.statistics import Statistics
+from geartrain.analysis.planner.written import Names, as_command, as_json, as_python, as_toml
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.table import NOTE, number, predictions_table
+from geartrain.analysis.report.answer import Answer, Line, Part, plain_page
 from geartrain.api import given
 from geartrain.api.given import GivenCluster, GivenTask, GivenWorkload
 from geartrain.api.progress import GivenProgress, Update
 from geartrain.api.run import SAMPLES_PER_WORKER, Run, questions
-from geartrain.cluster import Cluster, Placement
-from geartrain.cost.compute import ComputeModel
-from geartrain.errors import ConfigurationError, PlacementError
-from geartrain.planner.ask import Ask, Candidate, Plan
-from geartrain.planner.predictor import Told
-from geartrain.planner.search import plan as find_plan
-from geartrain.planner.statistics import Statistics
-from geartrain.planner.written import Names, as_command, as_json, as_python, as_toml
-from geartrain.predict.prediction import Prediction
-from geartrain.predict.table import NOTE, number, predictions_table
-from geartrain.record.files import readable
-from geartrain.report.answer import Answer, Line, Part, plain_page
-from geartrain.units import format_time
-from geartrain.wording import python_words
+from geartrain.common.errors import ConfigurationError, PlacementError
+from geartrain.common.flag_names import python_words
+from geartrain.common.units import format_time
+from geartrain.perf.cluster import Cluster, Placement
+from geartrain.perf.compute.compute import ComputeModel
+from geartrain.perf.trace.files import readable
 
 _MOST_REJECTED = 16
 """Reasons that are shown; all of them stand in plan.json."""

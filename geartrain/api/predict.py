@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from geartrain.analysis.predict.answers import Predictions, answer_all
 from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
 from geartrain.api.run import LOCAL, questions, runs
-from geartrain.cost.compute import ComputeModel
-from geartrain.predict.answers import Predictions, answer_all
-from geartrain.wording import python_words
+from geartrain.common.flag_names import python_words
+from geartrain.perf.compute.compute import ComputeModel
 
 
 def predict(

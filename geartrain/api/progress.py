@@ -18,7 +18,7 @@ from rich.progress import (
 )
 from rich.progress import Progress as RichProgress
 
-from geartrain.record.progress import Progress, Silent
+from geartrain.perf.trace.progress import Progress, Silent
 
 
 @dataclass(frozen=True)

@@ -7,25 +7,25 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
+from geartrain.analysis.predict.answers import answer, explained
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.question import Question
 from geartrain.api import given
 from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
-from geartrain.cluster import Cluster
-from geartrain.cluster.load import LOCAL as LOCAL
-from geartrain.cost.compute import ComputeModel, parse_compute
-from geartrain.cost.table import Table
-from geartrain.errors import ConfigurationError, UnknownName
-from geartrain.limits import check_whole
-from geartrain.predict.answers import answer, explained
-from geartrain.predict.prediction import Prediction
-from geartrain.predict.question import Question
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.worker import Task
-from geartrain.wording import python_words
-from geartrain.workload.spec import Workload
+from geartrain.common.errors import ConfigurationError, UnknownName
+from geartrain.common.flag_names import python_words
+from geartrain.common.resource_limits import check_whole
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.cluster.load import LOCAL as LOCAL
+from geartrain.perf.compute.compute import ComputeModel, parse_compute
+from geartrain.perf.compute.table import Table
+from geartrain.perf.workload.spec import Workload
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Task
 
 if TYPE_CHECKING:
+    from geartrain.analysis.compare.runner import Comparison
     from geartrain.api.progress import GivenProgress
-    from geartrain.compare.runner import Comparison
 
 SAMPLES_PER_WORKER = 32
 """The default batch: so many for each worker of a run, whatever else is asked beside it."""
@@ -235,13 +235,13 @@ def _question(
 
 def traced(task: Task, seed: int = 0) -> Workload:
     """The shape of a task's step."""
-    from geartrain.tasks.shape import task_shape  # which takes long to load
+    from geartrain.models.tasks.shape import task_shape  # which takes long to load
 
     return task_shape(task, seed)
 
 
 def _measured(task: Task, sizes: set[int]) -> Table:
-    from geartrain.runtime.measure import measure_table  # likewise
+    from geartrain.analysis.calibration.op_timing import measure_table  # likewise
 
     return measure_table(task, sorted(sizes))
 

@@ -8,14 +8,14 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from geartrain.errors import ConfigurationError, ScriptError
-from geartrain.limits import check_ranks
-from geartrain.outputs import check_file
-from geartrain.record.files import readable, write_trace
-from geartrain.record.log import RunRecord
-from geartrain.record.split import Split, split
-from geartrain.record.summary import summarise, summary_table
-from geartrain.report.answer import Answer, Line, Part, as_csv, plain_page
+from geartrain.analysis.report.answer import Answer, Line, Part, as_csv, plain_page
+from geartrain.common.errors import ConfigurationError, ScriptError
+from geartrain.common.resource_limits import check_ranks
+from geartrain.common.write import check_file
+from geartrain.perf.trace.files import readable, write_trace
+from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.split import Split, split
+from geartrain.perf.trace.summary import summarise, summary_table
 
 
 @dataclass(frozen=True, repr=False)

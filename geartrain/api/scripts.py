@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from geartrain.engines.own_script import script_context
-from geartrain.runtime.context import Context
+from geartrain.engines.real.script_context import script_context
+from geartrain.training.core.context import Context
 
 
 def init() -> Context:
@@ -27,10 +27,10 @@ def init() -> Context:
 
 
 def _simulated_context() -> Context | None:
-    if "geartrain.sim" not in sys.modules:  # a process that simulates has loaded it
+    if "geartrain.engines.simulated" not in sys.modules:  # a process that simulates has loaded it
         return None
-    from geartrain.sim.forked.context import rank_context
-    from geartrain.sim.kernel import current_activity
+    from geartrain.engines.simulated.core.scheduler import current_activity
+    from geartrain.engines.simulated.script.context import rank_context
 
     activity = current_activity()
     if activity is not None:  # a rank of an engine, which has given it a context

@@ -9,9 +9,9 @@ from geartrain.api import given
 from geartrain.api.given import GivenCluster
 from geartrain.api.run import LOCAL, ROOFLINE, model_of
 from geartrain.api.script_run import ScriptRun, check_script
-from geartrain.cost.compute import ComputeModel
-from geartrain.sim.script import simulate_script
-from geartrain.wording import python_words
+from geartrain.common.flag_names import python_words
+from geartrain.engines.simulated.script.run import simulate_script
+from geartrain.perf.compute.compute import ComputeModel
 
 
 def simulate(

@@ -6,21 +6,21 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.simulated import simulate
+from geartrain.analysis.sweep.answer import Sweep
+from geartrain.analysis.sweep.axis import SETTING, Axis, Value, check_axis, parse_vary
+from geartrain.analysis.sweep.run import sweep as run_sweep
 from geartrain.api import given
 from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
 from geartrain.api.progress import GivenProgress, if_wanted
 from geartrain.api.run import questions, runs
-from geartrain.cost.compute import ComputeModel
-from geartrain.errors import ConfigurationError
-from geartrain.predict.closed import predict
-from geartrain.predict.question import Question
-from geartrain.predict.simulated import simulate
-from geartrain.record.progress import Progress
-from geartrain.runtime.strategy_text import written
-from geartrain.sweep.answer import Sweep
-from geartrain.sweep.axis import SETTING, Axis, Value, check_axis, parse_vary
-from geartrain.sweep.run import sweep as run_sweep
-from geartrain.wording import python_words
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.flag_names import python_words
+from geartrain.perf.compute.compute import ComputeModel
+from geartrain.perf.trace.progress import Progress
+from geartrain.training.core.strategy_parse import written
 
 STRATEGIES = "synchronous,parameter_server,dear"
 """What is swept unless strategies are given."""

@@ -61,7 +61,7 @@ def _run(words: list[str]) -> None:
     from geartrain.cli.app import app
     from geartrain.cli.mistakes import leave
     from geartrain.cli.output import tell
-    from geartrain.runtime.trust import command_line
+    from geartrain.common.usercode.trust import command_line
 
     try:
         try:

@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli import calibrate_flags, plan_flags, predict_flags, sweep_flags
+from geartrain.cli.commands import calibrate_flags, plan_flags, predict_flags, sweep_flags
 from geartrain.cli.endings import Commands
-from geartrain.runtime.trust import trusting
+from geartrain.common.usercode.trust import trusting
 
 app = typer.Typer(
     cls=Commands,
@@ -201,11 +201,11 @@ def compare(
 
     Exit code 1 if a run failed (the others continue), 2 if the request is invalid, 130 after Ctrl-C.
     """
-    from geartrain.torch_late import load_torch
+    from geartrain.common.torch_compat.lazy_dynamo import load_torch
 
     load_torch()
-    from geartrain.cli.comparing import Asked
-    from geartrain.cli.comparing import compare as run_comparison
+    from geartrain.cli.commands.compare import Asked
+    from geartrain.cli.commands.compare import compare as run_comparison
 
     asked = Asked(
         task=task,
@@ -279,7 +279,7 @@ def simulate(
 
     Training is real; only time is simulated. Options go before SCRIPT.
     """
-    from geartrain.cli import scripts
+    from geartrain.cli.commands import scripts
 
     raise typer.Exit(
         scripts.simulate(
@@ -338,7 +338,7 @@ def emulate(
 
     Linux only; needs root, or the right to create user namespaces. Options go before SCRIPT.
     """
-    from geartrain.cli import emulate as emulating
+    from geartrain.cli.commands import emulate as emulating
 
     raise typer.Exit(
         emulating.emulate(
@@ -380,7 +380,7 @@ def run(
     as_json: Json = False,
 ) -> None:
     """Run a torchrun script on this machine, and show where its time goes. Options go before SCRIPT."""
-    from geartrain.cli import scripts
+    from geartrain.cli.commands import scripts
 
     raise typer.Exit(
         scripts.run(
@@ -438,8 +438,8 @@ def validate(
 
     Exit code 0 if all accuracy targets are met, 1 if one is missed, 2 if the request is invalid.
     """
-    from geartrain.cli.validate import Asked
-    from geartrain.cli.validate import validate as run_validation
+    from geartrain.cli.commands.validate import Asked
+    from geartrain.cli.commands.validate import validate as run_validation
 
     asked = Asked(quick=quick, only=only, files=files, out=out, resume=resume)
     with trusting(trust):
@@ -464,7 +464,7 @@ def report(
     ] = None,
 ) -> None:
     """Make an HTML page of finished runs: the winner, tables, figures and timelines. Prints its path."""
-    from geartrain.cli import report as reporting
+    from geartrain.cli.commands import report as reporting
 
     raise typer.Exit(reporting.report(folders, out))
 
@@ -490,7 +490,7 @@ def export(
     ],
 ) -> None:
     """Send finished runs to an experiment tracker, or write them as tables. Prints their names."""
-    from geartrain.integrations import trackers
+    from geartrain.api.integrations import trackers
 
     for name in trackers.export(folders, to):
         typer.echo(name)
@@ -518,7 +518,7 @@ def strategies(
     if name is None:
         _list("strategies", as_json)
         return
-    from geartrain.cli.one_strategy import show
+    from geartrain.cli.commands.show_strategy import show
 
     show(name, as_json)
 
@@ -539,7 +539,7 @@ def clusters(
     if name is None:
         _list("clusters", as_json)
         return
-    from geartrain.cli.one_cluster import show
+    from geartrain.cli.commands.show_cluster import show
 
     show(name, as_json)
 
@@ -556,7 +556,7 @@ def doctor(as_json: Json = False) -> None:
 
     Start it with your launcher, once on each machine. Exit code 1 when something is wrong.
     """
-    from geartrain.cli import doctor as examining
+    from geartrain.cli.commands import doctor as examining
 
     raise typer.Exit(examining.doctor(as_json))
 
@@ -580,6 +580,6 @@ def _given(context: typer.Context) -> frozenset[str]:
 
 
 def _list(kind: str, as_json: bool) -> None:
-    from geartrain.cli.lists import show
+    from geartrain.cli.commands.lists import show
 
     show(kind, as_json)

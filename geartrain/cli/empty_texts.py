@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from geartrain.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError
 
 _SCRIPTS_OWN = "args"
 """The parameter that takes what belongs to a script: that may be anything."""

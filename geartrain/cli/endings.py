@@ -11,9 +11,9 @@ import typer
 from typer.core import TyperGroup
 
 from geartrain.cli.empty_texts import refuse_empty
-from geartrain.errors import ConfigurationError
-from geartrain.runtime.exits import exits_raise
-from geartrain.wording import flags_known
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.flag_names import flags_known
+from geartrain.common.usercode.exit_guard import exits_raise
 
 
 class Commands(TyperGroup):
@@ -39,7 +39,7 @@ class Commands(TyperGroup):
         except SystemExit as leaving:
             if isinstance(leaving.__context__, BrokenPipeError):  # whoever reads has seen enough
                 raise
-            from geartrain.runtime.places import place_text, places_of_error
+            from geartrain.common.usercode.stack_frames import place_text, places_of_error
 
             place = place_text(places_of_error(leaving)[-1])
             raise ConfigurationError(

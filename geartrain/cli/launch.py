@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from geartrain.engines.launchers import launched
-from geartrain.engines.slots.command import everywhere, launched_with_others
-from geartrain.errors import RunError
+from geartrain.common.errors import RunError
+from geartrain.engines.launch.environment import launched
+from geartrain.engines.launch.multinode.command import everywhere, launched_with_others
 
 
 def led(command: Callable[[], int]) -> int:

@@ -7,7 +7,7 @@ import sys
 from typing import NoReturn
 
 from geartrain.cli.output import complain
-from geartrain.errors import ConfigurationError, GeartrainError, OutputError, RunError
+from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
 
 
 def leave(error: BaseException) -> NoReturn:
@@ -23,8 +23,8 @@ def leave(error: BaseException) -> NoReturn:
 
 def explained(error: BaseException) -> GeartrainError | None:
     """What a user can do something about: a mistake in a file of theirs, a full disk or memory; None for ours."""
-    if "geartrain.runtime.places" in sys.modules:  # else nothing of the user's was run
-        from geartrain.runtime.places import users_error
+    if "geartrain.common.usercode.stack_frames" in sys.modules:  # else nothing of the user's was run
+        from geartrain.common.usercode.stack_frames import users_error
 
         theirs = users_error(error)
         if theirs is not None:

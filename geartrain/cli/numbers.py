@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from geartrain.errors import ConfigurationError
-from geartrain.limits import MOST_RANKS, check_whole
-from geartrain.settings import whole_number
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.resource_limits import MOST_RANKS, check_whole
+from geartrain.common.spec_string import whole_number
 
 
 def numbers(text: str) -> list[int]:

@@ -13,9 +13,9 @@ from rich.console import Console
 from rich.text import Text
 
 from geartrain.api.progress import shown
-from geartrain.errors import OutputError, TaskError
-from geartrain.outputs import make_folder, used_alone
-from geartrain.record.progress import Progress
+from geartrain.common.errors import OutputError, TaskError
+from geartrain.common.write import make_folder, used_alone
+from geartrain.perf.trace.progress import Progress
 
 _CONTROL = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 
@@ -71,7 +71,7 @@ def kept(write: Callable[[], object]) -> bool:
 
 def print_json(value: Any) -> None:
     """JSON on standard output and nothing else there."""
-    from geartrain.record.files import plain  # loads numpy, which a command that prints text may do without
+    from geartrain.perf.trace.files import plain  # loads numpy, which a command that prints text may do without
 
     json.dump(plain(value), sys.stdout, indent=2, allow_nan=False)
     sys.stdout.write("\n")

@@ -6,13 +6,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
-from geartrain.cluster.events import Kind
-from geartrain.cluster.placement import ServicePlace
-from geartrain.cluster.spec import Cluster
-from geartrain.errors import ConfigurationError
-from geartrain.record.log import RunRecord
-from geartrain.runtime.context import Context
-from geartrain.runtime.strategy import OnLostWorker
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.cluster.events import Kind
+from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.log import RunRecord
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import OnLostWorker
 
 
 @runtime_checkable

@@ -18,15 +18,15 @@ from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 
-from geartrain.cluster.placement import Placement
-from geartrain.cluster.spec import Cluster
-from geartrain.errors import RankFailed
-from geartrain.record.generations import Generation, joined_generations
-from geartrain.record.log import Restart, RunRecord
-from geartrain.runtime.checkpoint import Checkpoints, Saved, latest, read_info
-from geartrain.runtime.loop import Training
-from geartrain.runtime.timetable import Change, Timetable, incidents
-from geartrain.units import format_time
+from geartrain.common.errors import RankFailed
+from geartrain.common.units import format_time
+from geartrain.perf.cluster.fault_schedule import Change, Timetable, incidents
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.generations import Generation, joined_generations
+from geartrain.perf.trace.log import Restart, RunRecord
+from geartrain.training.checkpoint.manager import Checkpoints, Saved, latest, read_info
+from geartrain.training.trainer import Training
 
 SAVED_EVERY = 10
 """Steps between checkpoints where a machine may be lost and nothing else was said; chosen."""

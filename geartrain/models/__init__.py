@@ -4,15 +4,15 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from pathlib import Path
 
-from geartrain.errors import UnknownName
-from geartrain.models import alexnet, bert, dlrm, googlenet, gpt2, gpt3, inception, llama, resnet, t5, vgg
+from geartrain.common.errors import UnknownName
 from geartrain.models.hf import hf_workload
 from geartrain.models.hf_known import known_config
-from geartrain.models.own import own_workload
-from geartrain.models.preset import Preset
 from geartrain.models.settings import split
 from geartrain.models.trace_cache import cached_workload
-from geartrain.workload.spec import Workload
+from geartrain.models.tracing.preset import Preset
+from geartrain.models.user_model import own_workload
+from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, gpt3, inception, llama, resnet, t5, vgg
+from geartrain.perf.workload.spec import Workload
 
 PRESETS: Mapping[str, Preset] = {
     **alexnet.PRESETS,
@@ -46,7 +46,7 @@ def get_workload(text: str) -> Workload:
 
     Args:
         text: the name of a preset; "hf:ID" or "hf:path/config.json", see `geartrain.models.hf`; or
-            "path/to/file.py:function", see `geartrain.models.own`. Each may be followed by settings,
+            "path/to/file.py:function", see `geartrain.models.user_model`. Each may be followed by settings,
             ":dtype=bf16,checkpointing=blocks", see `geartrain.models.settings`.
 
     Raises UnknownName for a name, setting or choice that is not known, TaskError for a model that cannot be traced.

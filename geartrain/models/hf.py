@@ -15,18 +15,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.errors import ConfigurationError, TaskError
-from geartrain.inputs import read_json
-from geartrain.limits import MOST
-from geartrain.models.bert import bert_preset
-from geartrain.models.gpt2 import GPT2Size, gpt_preset
+from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.common.read import read_json
+from geartrain.common.resource_limits import MOST
 from geartrain.models.hf_auto import auto_workload
 from geartrain.models.hf_known import known_config
-from geartrain.models.llama import LlamaSize, llama_preset
-from geartrain.models.preset import Preset
 from geartrain.models.settings import Settings
-from geartrain.models.t5 import T5Size, t5_preset
-from geartrain.workload.spec import Workload
+from geartrain.models.tracing.preset import Preset
+from geartrain.models.zoo.bert import bert_preset
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt_preset
+from geartrain.models.zoo.llama import LlamaSize, llama_preset
+from geartrain.models.zoo.t5 import T5Size, t5_preset
+from geartrain.perf.workload.spec import Workload
 
 LONGEST = 4096
 """Tokens of a text, unless `length` says otherwise: contexts of many thousands are not what models are trained on."""

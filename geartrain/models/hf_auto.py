@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.errors import ConfigurationError, TaskError, UnknownName
+from geartrain.common.errors import ConfigurationError, TaskError, UnknownName
 from geartrain.models.hf_known import KNOWN
-from geartrain.models.preset import class_loss
 from geartrain.models.settings import Settings, of_their_kind
-from geartrain.models.traced import Model, adamw, traced
-from geartrain.runtime.untraceable import explained
-from geartrain.workload.spec import Workload
+from geartrain.models.tracing.model import Model, adamw, traced
+from geartrain.models.tracing.preset import class_loss
+from geartrain.perf.capture.trace_errors import explained
+from geartrain.perf.workload.spec import Workload
 
 LENGTH = 512
 """Tokens of a text, unless `length` says otherwise."""

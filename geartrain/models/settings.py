@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from geartrain.errors import ConfigurationError, UnknownName
-from geartrain.limits import MOST
-from geartrain.settings import number, split_pairs, whole_number
-from geartrain.workload.choices import CHECKPOINTING, DTYPES, is_checkpointing
+from geartrain.common.errors import ConfigurationError, UnknownName
+from geartrain.common.resource_limits import MOST
+from geartrain.common.spec_string import number, split_pairs, whole_number
+from geartrain.perf.workload.choices import CHECKPOINTING, DTYPES, is_checkpointing
 
 OPTIMIZERS = ("sgd", "momentum", "adamw")
 

@@ -20,10 +20,10 @@ from pathlib import Path
 
 import torch
 
-from geartrain.errors import OutputError
-from geartrain.outputs import write_together
-from geartrain.workload.plain import as_plain, from_plain
-from geartrain.workload.spec import Workload
+from geartrain.common.errors import OutputError
+from geartrain.common.write import write_together
+from geartrain.perf.workload.plain import as_plain, from_plain
+from geartrain.perf.workload.spec import Workload
 
 WORTH = 0.5
 """Seconds of tracing from which a trace is kept, unless it is said otherwise."""
@@ -31,7 +31,7 @@ WORTH = 0.5
 _FORGOTTEN = 30 * 24 * 3600.0
 """Seconds after which a trace that nobody has asked for is deleted."""
 
-_DECIDE = ("models", "tasks", "workload", "runtime", "cost", "torch_private", "units.py")
+_DECIDE = ("common", "perf", "training", "models")
 """The parts of the package that decide what a trace is."""
 
 
@@ -61,11 +61,7 @@ def _digest(*texts: str) -> str:
 def _sources() -> str:
     """A digest of the sources that decide, and of the versions."""
     package = Path(str(resources.files("geartrain")))
-    files = sorted(
-        path
-        for part in _DECIDE
-        for path in ([package / part] if part.endswith(".py") else (package / part).rglob("*.py"))
-    )
+    files = sorted(path for part in _DECIDE for path in (package / part).rglob("*.py"))
     content = hashlib.blake2b(digest_size=16)
     for path in files:
         content.update(path.read_bytes())

@@ -1,24 +1,25 @@
 """The table of methods. A new one adds one line here; all else follows from what its class says of itself.
 
-Other packages add methods by entry points, see `geartrain.runtime.add_ons`.
+Other packages add methods by entry points, see `geartrain.common.plugins`.
 """
 
 from __future__ import annotations
 
 import copyreg
 import functools
+import itertools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from geartrain.errors import StrategyError, UnknownName
-from geartrain.inputs import note, read_toml
-from geartrain.runtime.add_ons import WithAddOns
-from geartrain.runtime.own_file import own_class
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.strategy_text import build, split_list, split_settings, written
+from geartrain.common.errors import StrategyError, UnknownName
+from geartrain.common.plugins import WithAddOns
+from geartrain.common.read import note, read_toml
+from geartrain.common.usercode.loader import own_class
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_parse import build, split_list, split_settings, written
 
 __all__ = ["PREDICTED", "TABLE", "Entry", "entry", "from_table", "parse", "parse_list"]
 
@@ -36,57 +37,57 @@ class Entry:
     summary: str
 
 
-def entry(name: str, summary: str) -> Entry:
+def entry(module_name: str, summary: str) -> Entry:
     """The method whose class stands in the module of its name."""
-    module = import_module(f"{__name__}.{name}")
+    module = import_module(f"{__name__}.{module_name}")
     kinds = (one for one in vars(module).values() if isinstance(one, type) and issubclass(one, Strategy))
-    return Entry(next(kind for kind in kinds if vars(kind).get("name") == name), summary)
+    return Entry(next(kind for kind in kinds if kind.__module__ == module.__name__ and "name" in vars(kind)), summary)
 
 
 _METHODS = {
-    "single": "one process, no communication",
-    "synchronous": "data parallel like DDP: all-reduce of gradient buckets during backward",
-    "fsdp": "fully sharded data parallel: parameters, gradients and optimizer state split over the workers",
-    "tensor_parallel": "large matrix products split over neighbouring workers",
-    "pipeline": "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)",
-    "parameter_server": "workers push gradients to servers and pull parameters",
-    "pbox": "parameter servers in each rack: workers push to those of their rack, between racks travel sums",
-    "peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
-    "abs_sgd": "fast workers compute more samples while the previous gradients are summed; one round late",
-    "adascale": "all-reduce, with a learning rate scaled by how much the larger batch really helps",
-    "dear": "all-reduce in two halves: reduce-scatter during backward, all-gather during the next forward",
-    "local_sgd": "workers train alone and average their models every few steps (FedAvg, post-local SGD)",
-    "cocod_sgd": "local SGD that averages models in the background of the next period",
-    "pipe_sgd": "all-reduce of gradients in the background of the next step, applied one step late",
-    "dasgd": "local SGD that averages in the background and applies the average some steps later",
-    "daso": "gradients are averaged inside each machine, models between machines every few steps in the background",
-    "dreamddp": "local SGD that averages some layers in each step, overlapping with backward",
-    "diloco": "many local steps, then an outer Nesterov step on the averaged change",
-    "kaldi_ng_sgd": "local SGD with natural-gradient steps, averaging models every few minutes",
-    "dpsgd": "synchronous gossip: each step, workers average models with their neighbours in a graph",
-    "gossipfl": "sparse gossip: each step, pairs of workers with a fast link average a part of their models",
-    "adpsgd": "asynchronous gossip: pairs of workers average their models in the background",
-    "streams": "data that arrive faster than they can be used; gradients averaged by all-reduce or gossip",
-    "pc_asgd": "gossip that does not wait: late models of neighbours are predicted or left out",
-    "async_sgd": "asynchronous parameter server: gradients are applied as they arrive",
-    "dpsgd_hybrid": "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server",
-    "apam": "asynchronous parameter server with AMSGrad",
-    "mg_wfbp": "all-reduce during backward, with bucket sizes computed from the network's latency",
-    "gear": "a model split into parts that are updated at different rates",
-    "compressed": "all-reduce of compressed gradients: any codec with any exchange that fits it",
-    "top_k": "sends only the largest gradient values, the rest later (error feedback)",
-    "sasg": "top-k that skips the upload while a worker's gradient has hardly changed",
-    "gtop_k": "sends only the largest values of the summed gradient, merged pairwise in a tree",
-    "powersgd": "low-rank compression: sends each gradient matrix as two thin factors",
-    "qsgd": "quantization: rounds gradient values at random to a few levels",
-    "terngrad": "quantization to three values: -s, 0 or s",
-    "sign_sgd": "one bit per gradient value, with error feedback or majority vote",
-    "switchml": "in-network aggregation: the switch sums gradients packet by packet",
-    "spp": "pipeline parallel with replicated stages, planned for the cluster",
+    "data_parallel.single": "one process, no communication",
+    "data_parallel.synchronous": "data parallel like DDP: all-reduce of gradient buckets during backward",
+    "model_parallel.fsdp": "fully sharded data parallel: parameters, gradients and optimizer state split over the workers",
+    "model_parallel.tensor_parallel": "large matrix products split over neighbouring workers",
+    "model_parallel.pipeline": "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)",
+    "servers.parameter_server": "workers push gradients to servers and pull parameters",
+    "servers.pbox": "parameter servers in each rack: workers push to those of their rack, between racks travel sums",
+    "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
+    "data_parallel.abs_sgd": "fast workers compute more samples while the previous gradients are summed; one round late",
+    "data_parallel.adascale": "all-reduce, with a learning rate scaled by how much the larger batch really helps",
+    "data_parallel.dear": "all-reduce in two halves: reduce-scatter during backward, all-gather during the next forward",
+    "local.local_sgd": "workers train alone and average their models every few steps (FedAvg, post-local SGD)",
+    "local.cocod_sgd": "local SGD that averages models in the background of the next period",
+    "data_parallel.pipe_sgd": "all-reduce of gradients in the background of the next step, applied one step late",
+    "local.dasgd": "local SGD that averages in the background and applies the average some steps later",
+    "local.daso": "gradients are averaged inside each machine, models between machines every few steps in the background",
+    "local.dreamddp": "local SGD that averages some layers in each step, overlapping with backward",
+    "local.diloco": "many local steps, then an outer Nesterov step on the averaged change",
+    "local.kaldi_ng_sgd": "local SGD with natural-gradient steps, averaging models every few minutes",
+    "decentralized.dpsgd": "synchronous gossip: each step, workers average models with their neighbours in a graph",
+    "decentralized.gossipfl": "sparse gossip: each step, pairs of workers with a fast link average a part of their models",
+    "decentralized.adpsgd": "asynchronous gossip: pairs of workers average their models in the background",
+    "decentralized.streams": "data that arrive faster than they can be used; gradients averaged by all-reduce or gossip",
+    "decentralized.pc_asgd": "gossip that does not wait: late models of neighbours are predicted or left out",
+    "servers.async_sgd": "asynchronous parameter server: gradients are applied as they arrive",
+    "servers.dpsgd_hybrid": "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server",
+    "servers.apam": "asynchronous parameter server with AMSGrad",
+    "data_parallel.mg_wfbp": "all-reduce during backward, with bucket sizes computed from the network's latency",
+    "model_parallel.gear": "a model split into parts that are updated at different rates",
+    "compressed.generic": "all-reduce of compressed gradients: any codec with any exchange that fits it",
+    "compressed.top_k": "sends only the largest gradient values, the rest later (error feedback)",
+    "compressed.sasg": "top-k that skips the upload while a worker's gradient has hardly changed",
+    "compressed.gtop_k": "sends only the largest values of the summed gradient, merged pairwise in a tree",
+    "compressed.powersgd": "low-rank compression: sends each gradient matrix as two thin factors",
+    "compressed.qsgd": "quantization: rounds gradient values at random to a few levels",
+    "compressed.terngrad": "quantization to three values: -s, 0 or s",
+    "compressed.sign_sgd": "one bit per gradient value, with error feedback or majority vote",
+    "servers.switchml": "in-network aggregation: the switch sums gradients packet by packet",
+    "model_parallel.spp": "pipeline parallel with replicated stages, planned for the cluster",
 }
 
 TABLE = WithAddOns(
-    {name: entry(name, summary) for name, summary in _METHODS.items()},
+    {one.kind.name: one for one in itertools.starmap(entry, _METHODS.items())},
     "geartrain.strategies",
     Strategy,
     lambda kind: Entry(kind, (kind.__doc__ or "").strip().partition("\n")[0].rstrip(".")),
@@ -94,7 +95,9 @@ TABLE = WithAddOns(
 """Name -> method: the package's own, and those of other installed packages."""
 
 PREDICTED: Mapping[str, Entry] = {
-    "megatron": entry("megatron", "a step of Megatron-LM: tensor, pipeline and data parallel; predicted, not run here")
+    "megatron": entry(
+        "model_parallel.megatron", "a step of Megatron-LM: tensor, pipeline and data parallel; predicted, not run here"
+    )
 }
 """Programs of others, which `geartrain predict` and `sweep` know and nothing here runs."""
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError
 
 ON_SHAPES = [
     {"workload": "resnet50", "cluster": "ethernet-10g", "strategies": "synchronous", "workers": 2},

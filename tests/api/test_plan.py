@@ -5,8 +5,8 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.errors import CannotFit, ConfigurationError
-from tests.planner import made
+from geartrain.common.errors import CannotFit, ConfigurationError
+from tests.analysis.planner import made
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import geartrain as gt
-from geartrain.errors import ConfigurationError, TaskError
+from geartrain.common.errors import ConfigurationError, TaskError
 
 
 @pytest.fixture(scope="module")

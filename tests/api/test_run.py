@@ -7,10 +7,10 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.cluster import dump_cluster, load_cluster
-from geartrain.cost.compute import Roofline
-from geartrain.errors import ConfigurationError, PlacementError, StrategyError, UnknownName
+from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, UnknownName
 from geartrain.models import get_workload
+from geartrain.perf.cluster import dump_cluster, load_cluster
+from geartrain.perf.compute.compute import Roofline
 
 ROOT = Path(__file__).parents[2]
 

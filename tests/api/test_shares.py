@@ -6,13 +6,13 @@ import pytest
 
 import geartrain as gt
 from geartrain.api.plan import ask
-from geartrain.cluster import NodeOverride, Overrides
-from geartrain.cluster.load import load_cluster
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import ConfigurationError, TaskError
-from geartrain.runtime.loop import Training
+from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster import NodeOverride, Overrides
+from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
+from geartrain.training.trainer import Training
 
 SLOW = load_cluster("ethernet-25g").model_copy(
     update={"overrides": Overrides(nodes=(NodeOverride(node=2, speed=0.5),)), "name": "slow"}

@@ -6,7 +6,7 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.errors import ConfigurationError, ScriptError
+from geartrain.common.errors import ConfigurationError, ScriptError
 
 SCRIPT = """
 import sys

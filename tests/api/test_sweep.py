@@ -3,9 +3,9 @@
 import pytest
 
 import geartrain as gt
-from geartrain.cluster import load_cluster
-from geartrain.errors import ConfigurationError, UnitError
-from geartrain.report.answer import Line, as_text
+from geartrain.analysis.report.answer import Line, as_text
+from geartrain.common.errors import ConfigurationError, UnitError
+from geartrain.perf.cluster import load_cluster
 
 ALEXNET = {"workload": "alexnet", "cluster": "ethernet-10g"}
 

@@ -97,7 +97,7 @@ def test_machines_that_cannot_be(old, new, words, capsys, workdir):
 
 
 FAILING = """
-from geartrain.tasks.digits import Digits
+from geartrain.models.tasks.digits import Digits
 
 class Base(Digits):
     name = "failing"
@@ -132,7 +132,7 @@ def test_a_metric_that_is_no_number_is_told(value, capsys, workdir):
 
 STRATEGY = """
 from dataclasses import dataclass
-from geartrain.strategies.synchronous import Synchronous
+from geartrain.strategies.data_parallel.synchronous import Synchronous
 
 @dataclass(frozen=True, kw_only=True)
 class Mine(Synchronous):

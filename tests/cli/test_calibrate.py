@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from geartrain.calibration.site import EngineSite, Interrupted
-from geartrain.cluster import load_cluster, origin_of
+from geartrain.analysis.calibration.site import EngineSite, Interrupted
+from geartrain.perf.cluster import load_cluster, origin_of
 from tests.cli.test_commands import called
 
 OFFICE = ["calibrate", "--engine", "simulated", "--cluster", "examples/clusters/slow-office.toml"]
@@ -81,7 +81,9 @@ def test_files_are_not_overwritten_unasked(there, tmp_path, capsys):
 def test_ranks_of_a_launcher_are_not_chosen(monkeypatch, capsys):
     for name, value in {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("geartrain.engines.own_script.script_context", lambda: type("Ctx", (), {"num_workers": 2})())
+    monkeypatch.setattr(
+        "geartrain.engines.real.script_context.script_context", lambda: type("Ctx", (), {"num_workers": 2})()
+    )
     code, _, told = called(capsys, "calibrate", "--ranks", "3")
     assert code == 2 and "the launcher started 2" in told
     code, _, told = called(capsys, *OFFICE)

@@ -4,12 +4,13 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.cli import comparing, main
-from geartrain.compare.cell import KEYS
-from geartrain.errors import DeadlockError, RankFailed
-from geartrain.record.log import Blocked
-from tests.compare.fakes import FakeEngine, grid
-from tests.record.logs import late_rank, rank, record
+from geartrain.analysis.compare.cell import KEYS
+from geartrain.cli import main
+from geartrain.cli.commands import compare
+from geartrain.common.errors import DeadlockError, RankFailed
+from geartrain.perf.trace.log import Blocked
+from tests.analysis.compare.fakes import FakeEngine, grid
+from tests.perf.trace.logs import late_rank, rank, record
 
 BASE = ["compare", "--task", "digits"]
 
@@ -111,7 +112,7 @@ def test_what_the_user_got_wrong_is_one_message(args, words, capsys):
 
 
 def test_fewer_devices_than_workers_are_refused(capsys, workdir):
-    preset = resources.files("geartrain.cluster") / "presets" / "ethernet-1g.toml"
+    preset = resources.files("geartrain.perf.cluster") / "presets" / "ethernet-1g.toml"
     (workdir / "two.toml").write_text(preset.read_text().replace('count = "any"', "count = 2"))
     code, out, err = called(capsys, *BASE, "--cluster", "two.toml", "--ranks", "2,3", "--strategies", "synchronous")
     assert code == 2 and "3 workers need 3 devices" in err and out == ""
@@ -127,7 +128,7 @@ def test_unknown_words_are_refused(args, code, capsys):
 def faked(monkeypatch):
     """The fake grid instead of what the flags ask for; the test may give its engine trouble."""
     engine = FakeEngine()
-    monkeypatch.setattr(comparing, "build", lambda asked: grid(engine=engine, out=asked.out))
+    monkeypatch.setattr(compare, "build", lambda asked: grid(engine=engine, out=asked.out))
     return engine
 
 
@@ -181,7 +182,7 @@ def script(tmp_path, monkeypatch):
             raise given["error"]
         return given.get("record") or late_rank()
 
-    monkeypatch.setattr("geartrain.engines.real.launch_script", launch)
+    monkeypatch.setattr("geartrain.engines.real.engine.launch_script", launch)
     return str(path), given
 
 

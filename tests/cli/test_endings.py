@@ -13,7 +13,7 @@ from geartrain.cli import main
 COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "synchronous", "--ranks", "2")
 FILE = """
 import os, sys, threading
-from geartrain.tasks.digits import Digits
+from geartrain.models.tasks.digits import Digits
 
 class Own(Digits):
     name = "own"

@@ -9,9 +9,9 @@ import time
 
 import pytest
 
+from geartrain.analysis.compare.cell import CHECKPOINTS
 from geartrain.cli import main
-from geartrain.compare.cell import CHECKPOINTS
-from geartrain.runtime.checkpoint import latest
+from geartrain.training.checkpoint.manager import latest
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--batch", "64", "--steps", "50"]
 GRID += ["--strategies", "synchronous,parameter_server:servers=2,peer_to_peer"]
@@ -113,7 +113,7 @@ def test_measured_times_are_those_that_the_grid_began_with(capsys, tmp_path):
 
 
 OWN = """
-from geartrain.tasks.digits import Digits
+from geartrain.models.tasks.digits import Digits
 
 class Mine(Digits):
     name = "mine"

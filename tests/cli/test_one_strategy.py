@@ -6,9 +6,9 @@ from dataclasses import fields
 import pytest
 
 from geartrain.cli import main
-from geartrain.cli.one_strategy import NEEDS, describe
-from geartrain.runtime.strategy import Needs
+from geartrain.cli.commands.show_strategy import NEEDS, describe
 from geartrain.strategies import TABLE
+from geartrain.training.core.strategy import Needs
 
 
 def run(words, code=0):

@@ -4,14 +4,14 @@ import json
 
 import pytest
 
+from geartrain.analysis.predict.answers import answer
+from geartrain.analysis.predict.question import Question
 from geartrain.cli import main
-from geartrain.cluster import load_cluster
-from geartrain.cost.compute import parse_compute
-from geartrain.predict.answers import answer
-from geartrain.predict.question import Question
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute import parse_compute
+from geartrain.perf.workload.choices import with_skew
+from geartrain.perf.workload.spec import Kernel, Layer, Lookup, Workload
 from geartrain.strategies import parse
-from geartrain.workload.choices import with_skew
-from geartrain.workload.spec import Kernel, Layer, Lookup, Workload
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")
 SMALL = """

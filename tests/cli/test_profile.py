@@ -5,8 +5,8 @@ import json
 import pytest
 
 from geartrain.cli import main
-from geartrain.cost.compute import Work, parse_compute
-from tests.calibration.test_trace_import import BY_HAND, DEVICE
+from geartrain.perf.compute.compute import Work, parse_compute
+from tests.analysis.calibration.test_trace_import import BY_HAND, DEVICE
 
 
 def run(capsys, *args):

@@ -3,7 +3,7 @@
 import pytest
 
 from geartrain.cli import main
-from geartrain.runtime import own_file
+from geartrain.common.usercode import loader
 
 
 def run(*words):
@@ -21,7 +21,7 @@ def test_a_folder_names_a_python_file(tmp_path, capfd):
     )
     options = ("--task", "digits", "--strategies", f"{mine}:Mine", "--ranks", 1, "--steps", 1)
     assert run(*options, "--out", folder) == 0
-    own_file._module.cache_clear()  # as in another process
+    loader._module.cache_clear()  # as in another process
     assert run("--resume", folder) == 2
     error = capfd.readouterr().err
     assert "mine.py would be run because a file that was read names it" in error and "Traceback" not in error

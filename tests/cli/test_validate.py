@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from geartrain.cli import main
-from geartrain.cli.validate import chosen
-from geartrain.errors import ConfigurationError
-from geartrain.record.files import RUN, STEPS, TRACE
+from geartrain.cli.commands.validate import chosen
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.trace.files import RUN, STEPS, TRACE
 
 GRID = """
 [trust]
@@ -84,7 +84,7 @@ def test_what_cannot_be_is_refused(args, says, capsys, workdir):
 
 
 def test_nothing_checked_is_no_success(monkeypatch, capsys, tmp_path, files):
-    monkeypatch.setattr("geartrain.validation.runs.check_possible", lambda engine: "no rights")
+    monkeypatch.setattr("geartrain.analysis.validation.runs.check_possible", lambda engine: "no rights")
     assert validate("--quick", "--only", "emulated", "--files", files) == 2
     assert "nothing was checked" in capsys.readouterr().err
     assert validate("--quick", "--only", "emulated,network", "--files", files) == 0

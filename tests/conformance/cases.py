@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping, Set
 
+from geartrain.common.errors import StrategyError
 from geartrain.engines.base import Engine
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import StrategyError
-from geartrain.runtime.strategy import Effect, Equivalence, Strategy
+from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.strategies import TABLE, parse
+from geartrain.training.core.strategy import Effect, Equivalence, Strategy
 from tests.conformance.tasks import Chain, Golden
 
 VARIANTS = {
@@ -220,7 +220,7 @@ BACKENDS_OWN = {"fsdp", "pipeline", "tensor_parallel"}
 
 
 def real_engine() -> Engine:
-    from geartrain.engines.real import RealEngine  # its processes need what only this engine imports
+    from geartrain.engines.real.engine import RealEngine  # its processes need what only this engine imports
 
     return RealEngine()
 

@@ -4,16 +4,16 @@ import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
-from geartrain.cluster import Cluster
-from geartrain.cluster.load import load_cluster
-from geartrain.cluster.placement import Placement
-from geartrain.cost.terms import Traffic
 from geartrain.engines.base import Engine
-from geartrain.record.log import Op, RunRecord
-from geartrain.runtime.context import Context
-from geartrain.runtime.strategy import Strategy
-from geartrain.runtime.tracing import task_workload
-from geartrain.runtime.worker import Service, Task
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.step_cost import Traffic
+from geartrain.perf.trace.log import Op, RunRecord
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import Service, Task
 
 CLUSTER = load_cluster("ethernet-10g")
 CARDS = load_cluster("dgx-a100")

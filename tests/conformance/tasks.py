@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.runtime.worker import Batch, Batches, Task
-from geartrain.tasks.data import DealtBatches
-from geartrain.tasks.digits import Digits
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.digits import Digits
+from geartrain.training.core.worker import Batch, Batches, Task
 
 SHAPES = ((3, 5), (7,), (2, 2, 2), (1,))
 """31 elements: no number of workers from two to thirty divides them."""

@@ -5,14 +5,14 @@ import math
 import pytest
 import torch
 
-from geartrain.cost.compute import ROOFLINE
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import NotFinite
-from geartrain.runtime.loop import Training
-from geartrain.runtime.strategy import Equivalence
-from geartrain.sim import repeats
+from geartrain.common.errors import NotFinite
+from geartrain.engines.simulated import repeats
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import TABLE, parse
-from geartrain.tasks.digits import Digits
+from geartrain.training.core.strategy import Equivalence
+from geartrain.training.trainer import Training
 from tests.conformance.cases import (
     BACKENDS_OWN,
     EXCEPT,

@@ -6,13 +6,13 @@ import sys
 import pytest
 
 from geartrain import strategies
+from geartrain.analysis.planner import space
+from geartrain.analysis.planner.search import plan
 from geartrain.cli import main
-from geartrain.planner import space
-from geartrain.planner.search import plan
 from tests import method_pages
+from tests.analysis.planner import made
 from tests.conformance import test_conformance as suite
 from tests.conformance import test_resume
-from tests.planner import made
 
 METHOD = '''
 """Gathered: every worker gets the gradients of all."""
@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
-from geartrain.method import BucketExchange, Needs, Paper, Strategy, exchanged
+from geartrain.training.authoring import BucketExchange, Needs, Paper, Strategy, exchanged
 
 
 @dataclass(frozen=True, kw_only=True)

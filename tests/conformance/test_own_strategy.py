@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from geartrain.errors import StrategyError, UnknownName
+from geartrain.common.errors import StrategyError, UnknownName
+from geartrain.models.tasks.digits import Digits
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
 from tests.conformance import test_conformance as suite
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import train
@@ -89,6 +89,8 @@ def test_what_is_refused(star, tmp_path):
     with pytest.raises(StrategyError, match="there is no file"):
         parse(f"{tmp_path}/none.py:Star")
     taken = tmp_path / "taken.py"
-    taken.write_text("from geartrain.strategies.single import Single\n\n\nclass Mine(Single):\n    pass\n")
+    taken.write_text(
+        "from geartrain.strategies.data_parallel.single import Single\n\n\nclass Mine(Single):\n    pass\n"
+    )
     with pytest.raises(StrategyError, match="'single', as one of geartrain's own"):
         parse(f"{taken}:Mine")

@@ -9,15 +9,15 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.cluster.overrides import NodeOverride, Overrides
-from geartrain.cost.compute import Roofline
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import ConfigurationError
-from geartrain.record.split import split
-from geartrain.runtime.checkpoint import Checkpoints, checkpoints, latest, read_info, whole_record
-from geartrain.runtime.loop import Training
-from geartrain.runtime.saved_state import read_state
+from geartrain.common.errors import ConfigurationError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster.overrides import NodeOverride, Overrides
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.split import split
 from geartrain.strategies import TABLE, parse
+from geartrain.training.checkpoint.manager import Checkpoints, checkpoints, latest, read_info, whole_record
+from geartrain.training.checkpoint.serialization import read_state
+from geartrain.training.trainer import Training
 from tests.conformance.cases import fits, real_engine, settings, takes, variants
 from tests.conformance.harness import CLUSTER, planned, unnamed
 from tests.conformance.tasks import Curve

@@ -5,7 +5,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.runtime.worker import Batch, Batches
+from geartrain.training.core.worker import Batch, Batches
 from tests.conformance.tasks import Curve
 
 

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from geartrain.errors import NotFinite
-from geartrain.runtime.context import Context
-from geartrain.torch_private import enter_group
+from geartrain.common.errors import NotFinite
+from geartrain.common.torch_compat import enter_group
+from geartrain.training.core.context import Context
 
 
 def collectives(ctx: Context) -> dict[str, list[float]]:

@@ -4,15 +4,15 @@ import math
 
 import pytest
 
-from geartrain.cluster import PlannedEvent, Recovery, load_cluster
-from geartrain.cost.compute import Roofline
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import RankFailed
-from geartrain.record.split import split
-from geartrain.runtime.loop import Training
-from geartrain.runtime.targets import Targets
+from geartrain.common.errors import RankFailed
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster import PlannedEvent, Recovery, load_cluster
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
+from geartrain.training.early_stopping import Targets
+from geartrain.training.trainer import Training
 from tests.conformance.tasks import Curve
 
 CLUSTER = load_cluster("ethernet-10g")

@@ -17,15 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.cluster import load_cluster
-from geartrain.engines.emulated import EmulatedEngine
-from geartrain.engines.real import RealEngine
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import RunError
-from geartrain.record.log import RunRecord
-from geartrain.runtime.checkpoint import Checkpoints, checkpoints, latest
-from geartrain.runtime.loop import Training
+from geartrain.common.errors import RunError
+from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.trace.log import RunRecord
 from geartrain.strategies import parse
+from geartrain.training.checkpoint.manager import Checkpoints, checkpoints, latest
+from geartrain.training.trainer import Training
 from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW, STEP, Faulty
 
 CLUSTER, WORKERS, STEPS = load_cluster("ethernet-1g"), 3, 8

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import torch
 
-from geartrain.runtime.worker import Batch, Batches
-from geartrain.tasks.digits import Digits
+from geartrain.models.tasks.digits import Digits
+from geartrain.training.core.worker import Batch, Batches
 
 RANK, STEP = 1, 3
 SLOW = 12.0

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.emu.possible import why_not
+from tests.engines.emulated.possible import why_not
 from tests.faults.matrix import ENGINES, FAULTS, METHODS, Fault, Found, run_cell
 
 ROOT = Path(__file__).parents[2]

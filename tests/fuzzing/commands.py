@@ -17,10 +17,10 @@ from functools import cache
 from pathlib import Path
 
 from geartrain.cli import main
-from geartrain.cost.profile import SHIPPED
-from geartrain.limits import MOST_RANKS
+from geartrain.common.resource_limits import MOST_RANKS
+from geartrain.perf.compute.profile import SHIPPED
+from tests.analysis.report.folders import record_of, write_run
 from tests.fuzzing import mutations
-from tests.report.folders import record_of, write_run
 
 ROOT = Path(__file__).parents[2]
 LIMIT = 5.0
@@ -78,8 +78,8 @@ def _toml(name, *patterns):
     return written
 
 
-_cluster = _toml("cluster.toml", "examples/clusters/*.toml", "geartrain/cluster/presets/*.toml")
-_device = _toml("device.toml", "geartrain/cluster/devices/*.toml")
+_cluster = _toml("cluster.toml", "examples/clusters/*.toml", "geartrain/perf/cluster/presets/*.toml")
+_device = _toml("device.toml", "geartrain/perf/cluster/devices/*.toml")
 
 
 def cluster(random, folder):
@@ -192,14 +192,16 @@ def trace(random, folder):
 def figures(random, folder):
     where = folder / "figures"
     where.mkdir(exist_ok=True)
-    _toml("paper.toml", "geartrain/studies/dear.toml", "geartrain/studies/adascale.toml")(random, where)
+    _toml("paper.toml", "geartrain/analysis/studies/dear.toml", "geartrain/analysis/studies/adascale.toml")(
+        random, where
+    )
     return ["validate", "--only", "published", "--files", str(where)]
 
 
 def grids(random, folder):
     where = folder / "grids"
     where.mkdir(exist_ok=True)
-    _toml("emulated-grid.toml", "geartrain/studies/emulated-grid.toml")(random, where)
+    _toml("emulated-grid.toml", "geartrain/analysis/studies/emulated-grid.toml")(random, where)
     return ["validate", "--only", "no-such-paper,emulated", "--files", str(where), "--quick"]
 
 

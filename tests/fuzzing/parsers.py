@@ -14,15 +14,15 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from geartrain.cluster.load import load_cluster, parse_cluster
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.record.files import read_sealed, sealed
-from geartrain.report.reading import read_runs, read_trace
-from geartrain.runtime.checkpoint import Checkpoints, last_sound, read_info, whole_record
-from geartrain.runtime.loop import Training
-from geartrain.runtime.saved_state import read_state
+from geartrain.analysis.report.reading import read_runs, read_trace
+from geartrain.analysis.validation.published import load_figures
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster.load import load_cluster, parse_cluster
+from geartrain.perf.trace.files import read_sealed, sealed
 from geartrain.strategies import parse, parse_list
-from geartrain.validation.published import load_figures
+from geartrain.training.checkpoint.manager import Checkpoints, last_sound, read_info, whole_record
+from geartrain.training.checkpoint.serialization import read_state
+from geartrain.training.trainer import Training
 from tests.conformance.tasks import Curve
 from tests.fuzzing import commands, mutations
 
@@ -37,7 +37,7 @@ def clusters(random, folder):
 
 
 def figures(random, folder):
-    source = random.choice(sorted(commands.ROOT.glob("geartrain/studies/*.toml")))
+    source = random.choice(sorted(commands.ROOT.glob("geartrain/analysis/studies/*.toml")))
     (folder / "paper.toml").write_text(mutations.text(random, source.read_text()))
     load_figures(folder / "paper.toml")
 

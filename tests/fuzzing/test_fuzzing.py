@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from geartrain.errors import GeartrainError
+from geartrain.common.errors import GeartrainError
 from tests.fuzzing.commands import CASES, limited, run
 from tests.fuzzing.parsers import PARSERS
 

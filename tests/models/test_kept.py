@@ -4,8 +4,8 @@ import pytest
 
 from geartrain.models import trace_cache as module
 from geartrain.models.trace_cache import cached_workload
-from geartrain.workload.plain import as_plain, from_plain
-from geartrain.workload.spec import Kernel, Layer, Lookup, MemoryShape, Parameter, Part, Workload
+from geartrain.perf.workload.plain import as_plain, from_plain
+from geartrain.perf.workload.spec import Kernel, Layer, Lookup, MemoryShape, Parameter, Part, Workload
 
 KERNEL = Kernel(
     op="aten.embedding.default",

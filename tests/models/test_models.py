@@ -3,15 +3,15 @@
 import pytest
 import torch
 
-from geartrain.errors import UnknownName
+from geartrain.common.errors import UnknownName
 from geartrain.models import PRESETS, WORKLOAD_SOURCES, WORKLOADS, get_workload
-from geartrain.models.alexnet import alexnet
-from geartrain.models.googlenet import googlenet
-from geartrain.models.inception import inception_v3
-from geartrain.models.resnet import resnet50
 from geartrain.models.settings import of_their_kind
-from geartrain.models.vgg import vgg16
-from geartrain.tasks import get_task
+from geartrain.models.tasks import get_task
+from geartrain.models.zoo.alexnet import alexnet
+from geartrain.models.zoo.googlenet import googlenet
+from geartrain.models.zoo.inception import inception_v3
+from geartrain.models.zoo.resnet import resnet50
+from geartrain.models.zoo.vgg import vgg16
 
 # Multiply-adds of convolutions and linear layers on one picture of 224x224, for Inception v3 of 299x299.
 IMAGE_PRODUCTS = {

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from geartrain.cli import main
-from geartrain.errors import ConfigurationError, TaskError, UnknownName
+from geartrain.common.errors import ConfigurationError, TaskError, UnknownName
 from geartrain.models import get_workload
 from geartrain.models.hf import hf_workload
 from geartrain.models.hf_known import KNOWN, known_config

@@ -4,16 +4,16 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from geartrain.models.attention import SelfAttention
-from geartrain.models.bert import bert
-from geartrain.models.gpt2 import GPT2Size, gpt2
-from geartrain.models.llama import LlamaSize, Turn, llama
-from geartrain.models.preset import class_loss
 from geartrain.models.settings import Settings
-from geartrain.models.t5 import T5, Attention, T5Size, _buckets
-from geartrain.models.traced import Model
-from geartrain.models.traced import traced as traced_model
-from geartrain.tasks.workload_task import WorkloadTask
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.models.tracing.model import Model
+from geartrain.models.tracing.model import traced as traced_model
+from geartrain.models.tracing.preset import class_loss
+from geartrain.models.zoo.attention import SelfAttention
+from geartrain.models.zoo.bert import bert
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
+from geartrain.models.zoo.llama import LlamaSize, Turn, llama
+from geartrain.models.zoo.t5 import T5, Attention, T5Size, _buckets
 
 SMALL_LLAMA = {"width": 8, "depth": 2, "num_heads": 2, "inner": 12, "vocabulary": 11, "length": 6}
 WORDS = torch.tensor([[3, 1, 4, 1, 5, 9]])

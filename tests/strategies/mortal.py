@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.runtime.worker import Batch, Batches, Task
+from geartrain.training.core.worker import Batch, Batches, Task
 from tests.conformance.tasks import Curve
 
 

@@ -4,13 +4,13 @@ from dataclasses import dataclass
 
 import torch
 
-from geartrain.cluster.load import load_cluster
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.runtime.loop import Training
-from geartrain.runtime.worker import Batches
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.tasks.data import DealtBatches
-from geartrain.tasks.digits import Digits
+from geartrain.training.core.worker import Batches
+from geartrain.training.trainer import Training
 
 CLUSTER = load_cluster("ethernet-10g")
 

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.cluster import Cluster
-from geartrain.cluster.load import load_cluster
-from geartrain.cost.compute import ComputeModel
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.runtime.context import Context
-from geartrain.runtime.worker import Batch, Service, Task
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.compute.compute import ComputeModel
 from geartrain.strategies import parse
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Batch, Service, Task
 
 CLUSTER = load_cluster("ethernet-10g")
 

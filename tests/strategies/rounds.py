@@ -1,14 +1,14 @@
 """Times of rounds of local updates, on shapes alone: t_c of a step and A of an all-reduce can be set."""
 
-from geartrain.cluster.placement import Placement
-from geartrain.cost.compute import Roofline
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.families import closed_forms
-from geartrain.record.split import split
-from geartrain.runtime.loop import Training
+from geartrain.analysis.validation.quantities import load_table, workload_of
+from geartrain.distributed import cost_terms
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
-from geartrain.tasks.workload_task import WorkloadTask
-from geartrain.validation.quantities import load_table, workload_of
+from geartrain.training.trainer import Training
 
 NUMEL = 4_000_000
 BATCH = 64
@@ -17,7 +17,7 @@ BATCH = 64
 def cluster(ratio, workers=4, nodes=()):
     """A cluster on which an all-reduce takes `ratio` times as long as a step of `workload()` on `workers` workers."""
     fast = load_table({"base": "ethernet-10g", "topology": {"wire": {"latency": "0 us", "rate": "10 GB/s"}}})
-    seconds, _ = closed_forms.native_all_reduce(Placement(fast, workers), NUMEL, workload())
+    seconds, _ = cost_terms.native_all_reduce(Placement(fast, workers), NUMEL, workload())
     rate = 10e9 * seconds / (ratio * step(fast, workers))
     wire = {"latency": "0 us", "rate": f"{rate / 1e3!r} kB/s"}
     changed = {"base": "ethernet-10g", "topology": {"wire": wire}}

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.runtime.worker import Batch, Batches, Task
-from geartrain.tasks.data import DealtBatches
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.training.core.worker import Batch, Batches, Task
 
 
 class Line(nn.Module):

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from geartrain.cluster.placement import ServicePlace
-from geartrain.collectives.aggregation.drive import Settings, SwitchedSum, serve
+from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.strategies.servers.switchml.protocol.drive import Settings, SwitchedSum, serve
 
 SWITCH = (ServicePlace("switch", "switch"),)
 

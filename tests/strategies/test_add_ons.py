@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 import geartrain
-from geartrain.cli import lists
-from geartrain.errors import UnknownName
+from geartrain.cli.commands import lists
+from geartrain.common.errors import UnknownName
+from geartrain.models.tasks import TASKS, get_task
 from geartrain.strategies import TABLE, parse
-from geartrain.tasks import TASKS, get_task
 
 EXAMPLE = Path(__file__).parent / "add_on"
 
@@ -56,7 +56,7 @@ def test_an_installed_package_adds_a_strategy_and_a_task(install):
         ("half_sum", "no_such_module:HalfSum", "No module named 'no_such_module'"),
         ("half_sum", "geartrain_add_on:Line", "not a subclass of Strategy"),
         ("halves", "geartrain_add_on:HalfSum", "its class has the name 'half_sum'"),
-        ("diloco", "geartrain.strategies.diloco:DiLoCo", "another one of this name"),
+        ("diloco", "geartrain.strategies.local.diloco:DiLoCo", "another one of this name"),
     ],
 )
 def test_a_package_that_cannot_be_used_is_left_out_and_named(install, name, value, reason):

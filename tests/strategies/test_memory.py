@@ -2,13 +2,13 @@
 
 import pytest
 
-from geartrain.cluster.load import load_cluster
-from geartrain.cluster.placement import Placement
-from geartrain.cost.memory import total, worker_memory
-from geartrain.predict.memory import rank_memory
-from geartrain.runtime.tracing import task_workload
+from geartrain.analysis.predict.memory import rank_memory
+from geartrain.models.tasks import get_task
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.memory import total, worker_memory
 from geartrain.strategies import parse
-from geartrain.tasks import get_task
 
 CLUSTER = load_cluster("ethernet-10g")
 WORKERS, BATCH = 4, 64

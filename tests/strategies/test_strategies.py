@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.cluster.load import load_cluster
-from geartrain.cluster.placement import Placement
-from geartrain.engines.simulated import SimulatedEngine
-from geartrain.errors import StrategyError
-from geartrain.runtime.tracing import task_workload
+from geartrain.common.errors import StrategyError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 from tests.conformance.harness import Steps, run
 from tests.conformance.tasks import Curve, Golden

@@ -7,17 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geartrain.errors import StrategyError, UnknownName
-from geartrain.runtime.strategy_text import describe
+from geartrain.common.errors import StrategyError, UnknownName
 from geartrain.strategies import TABLE, from_table, parse, parse_list
-from geartrain.strategies.adascale import AdaScale
-from geartrain.strategies.gear import Gear
-from geartrain.strategies.local_sgd import LocalSGD
-from geartrain.strategies.parameter_server import ParameterServer
-from geartrain.strategies.peer_to_peer import PeerToPeer
-from geartrain.strategies.single import Single
-from geartrain.strategies.spp import SPP
-from geartrain.strategies.synchronous import Synchronous
+from geartrain.strategies.data_parallel.adascale import AdaScale
+from geartrain.strategies.data_parallel.peer_to_peer import PeerToPeer
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.local.local_sgd import LocalSGD
+from geartrain.strategies.model_parallel.gear import Gear
+from geartrain.strategies.model_parallel.spp import SPP
+from geartrain.strategies.servers.parameter_server import ParameterServer
+from geartrain.training.core.strategy_parse import describe
 
 
 def any_value(hint, default):

@@ -7,8 +7,8 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain import Strategy, Task
-from geartrain.method import BucketExchange, Needs, Paper, Size, exchanged
-from geartrain.tasks.data import DealtBatches
+from geartrain.models.tasks.data import DealtBatches
+from geartrain.training.authoring import BucketExchange, Needs, Paper, Size, exchanged
 
 
 @dataclass(frozen=True, kw_only=True)

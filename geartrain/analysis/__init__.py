@@ -1,0 +1,1 @@
+"""Tools that answer questions about training runs: predict, sweep, plan, compare, calibrate and report."""

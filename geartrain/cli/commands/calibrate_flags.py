@@ -1,0 +1,116 @@
+"""The flags of `geartrain calibrate`; what it does stands in `geartrain.cli.commands.calibrate`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain calibrate --ranks 2 --out lab.toml\n\n"
+    "torchrun --nnodes 2 --nproc-per-node 8 ... -m geartrain calibrate --out lab.toml\n\n"
+    "geartrain calibrate --profile here.json --task digits --batch 64\n\n"
+    "geartrain calibrate --engine emulated --cluster examples/clusters/slow-office.toml --quick"
+)
+
+
+def calibrate(
+    ranks: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Number of ranks to measure. (default: 2 on this machine, all that a launcher started, up to 8 of a "
+            "cluster's devices)",
+        ),
+    ] = None,
+    engine: Annotated[
+        str,
+        typer.Option(
+            metavar="real|emulated|simulated",
+            help="real: processes of this machine, or those that torchrun started; the others need --cluster and check "
+            "the measuring itself.",
+        ),
+    ] = "real",
+    cluster: Annotated[
+        str | None,
+        typer.Option(metavar="NAME|FILE", help="The cluster to emulate or simulate: a preset or a TOML file."),
+    ] = None,
+    sizes: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIST",
+            help='Message sizes of collectives. (default: "4 KiB,64 KiB,1 MiB,16 MiB"; quick: "64 KiB,1 MiB")',
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="The cluster file to write (.toml); times of operations go to .compute.json beside it."
+        ),
+    ] = None,
+    profile: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Measure the kernels of this machine's device instead, and write them to this profile (.json).",
+        ),
+    ] = None,
+    trace: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="With --profile: read a trace of torch.profiler instead of measuring."),
+    ] = None,
+    device: Annotated[
+        str | None,
+        typer.Option(metavar="NAME|FILE", help="With --trace: the device of the trace, a preset or a TOML file."),
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --profile: also measure the operations of this task's step, each alone, so that it is predicted "
+            "more closely.",
+        ),
+    ] = None,
+    batch: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="With --task: batch size per worker. (default: 32)"),
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite files that exist.")] = False,
+    quick: Annotated[
+        bool, typer.Option("--quick", help="Fewer repeats and sizes: takes seconds, less accurate.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")] = False,
+) -> None:
+    """Measure your cluster's network and devices, and write a cluster file.
+
+    Beside each collective stands what the simulated engine makes of the file, so that you see what the fit is worth.
+    """
+    if any(one is not None for one in (profile, trace, device, task, batch)):
+        given = {"--ranks": ranks, "--cluster": cluster, "--sizes": sizes, "--out": out}
+        others = [name for name, value in given.items() if value is not None] + ["--engine"] * (engine != "real")
+        if profile is None:
+            from geartrain.common.errors import ConfigurationError
+
+            raise ConfigurationError(
+                "--trace, --device, --task and --batch make a profile; give --profile FILE.json to write it to"
+            )
+        from geartrain.cli.commands import profile as profiling
+
+        wanted = profiling.Asked(
+            out=profile,
+            trace=trace,
+            device=device,
+            task=task,
+            batch=batch,
+            others=tuple(others),
+            force=force,
+            quick=quick,
+        )
+        raise typer.Exit(profiling.make_profile(wanted, as_json))
+    from geartrain.cli.commands.calibrate import Asked
+    from geartrain.cli.commands.calibrate import calibrate as run_calibration
+
+    asked = Asked(ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, force=force, quick=quick)
+    raise typer.Exit(run_calibration(asked, as_json))

@@ -1,0 +1,74 @@
+"""The flags of `geartrain sweep`; what it does stands in `geartrain.cli.commands.sweep`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from geartrain.cli.commands.predict_flags import Batch, BatchPerRank, Compute, Json, Shares, Simulate, Task, Workload
+
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain sweep --workload vgg16 --strategies synchronous,parameter_server:servers=4,dear "
+    "--vary links.rate=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
+    "geartrain sweep --workload resnet50 --strategies synchronous,dear --vary links.rate=1Gbit/s..100Gbit/s:12 "
+    "--vary ranks=2..256\n\n"
+    "geartrain sweep --workload resnet50 --vary strategy.bucket_size=1MiB..64MiB --ranks 8 --json"
+)
+
+
+def sweep(
+    vary: Annotated[
+        list[str],
+        typer.Option(
+            metavar="KEY=VALUES",
+            help="What to vary; give it once or twice: links.rate=1Gbit/s..100Gbit/s (25 values; :N for N of them), "
+            "ranks=2..64 (doubled), batch=32,64, strategy.SETTING=..., or any place of a cluster file.",
+            show_default=False,
+        ),
+    ],
+    workload: Workload = None,
+    task: Task = None,
+    cluster: Annotated[
+        str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
+    ] = "ethernet-10g",
+    strategies: Annotated[
+        str, typer.Option(metavar="LIST", help="Strategies, comma-separated.")
+    ] = "synchronous,parameter_server,dear",
+    ranks: Annotated[
+        int, typer.Option(metavar="N", help="Number of workers, unless --vary ranks; servers are extra.")
+    ] = 8,
+    batch: Batch = None,
+    batch_per_rank: BatchPerRank = None,
+    compute: Compute = None,
+    shares: Shares = None,
+    simulate: Simulate = False,
+    out: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Write index.html, curves.svg, map.svg, sweep.json and sweep.csv there."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Vary one or two parameters, and show which strategy wins where and at which value that changes.
+
+    Exit code 1 if some point could not be predicted for any strategy, 2 if the request is invalid.
+    """
+    from geartrain.api.sweep import prepared
+    from geartrain.cli.commands.sweep import sweep as run_sweep
+
+    asked = prepared(
+        vary,
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        strategies=strategies,
+        workers=ranks,
+        batch=batch,
+        batch_per_worker=batch_per_rank,
+        compute=compute,
+        shares=shares,
+        simulated=simulate,
+    )
+    raise typer.Exit(run_sweep(asked, out, as_json))

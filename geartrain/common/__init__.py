@@ -1,0 +1,1 @@
+"""Errors, units, file access and other utilities that every package may import."""

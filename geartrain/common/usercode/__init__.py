@@ -1,0 +1,1 @@
+"""Loading and running Python code supplied by the user."""

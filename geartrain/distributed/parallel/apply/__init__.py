@@ -1,0 +1,1 @@
+"""Workers that apply FSDP, tensor parallelism and pipeline schedules to a model."""

@@ -1,0 +1,1 @@
+"""Analytical time and memory models of model parallelism."""

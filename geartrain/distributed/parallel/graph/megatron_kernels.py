@@ -1,0 +1,158 @@
+"""What one device computes for a micro-batch when Megatron-LM splits a transformer over t neighbours.
+
+    linear maps      queries, keys and values as one, the gated two as one: three products each, of which that for the
+                     weights adds to gradients in fp32
+    attention        one kernel each way
+    all others       move memory: norms and sums on 1/t of the tokens (sequence parallelism), the rest on 1/t of the
+                     heads, features or words
+
+Source: Korthikanti et al.: Reducing Activation Recomputation in Large Transformer Models (2022, arXiv 2205.05198).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from geartrain.perf.compute.compute import Work
+from geartrain.perf.workload.decoder import Decoder
+
+Shape = tuple[int, ...]
+Ways = tuple[tuple[Work, ...], tuple[Work, ...]]
+"""In forward and in backward."""
+
+_TYPE, _BYTES = "bfloat16", 2
+_PADDED = 128  # Megatron-LM makes the vocabulary a multiple of that for every neighbour
+
+
+@dataclass(frozen=True)
+class Share:
+    """What one of `tensor` neighbours has of a transformer, for `samples` at a time."""
+
+    model: Decoder
+    tensor: int
+    samples: int
+
+    @property
+    def rows(self) -> int:
+        """Tokens at a time."""
+        return self.samples * self.model.tokens
+
+    @property
+    def words(self) -> int:
+        """Of the vocabulary, with those that make it even."""
+        return -(-self.model.vocabulary // (_PADDED * self.tensor)) * _PADDED
+
+    @property
+    def maps(self) -> tuple[Shape, ...]:
+        """Weights of a block: outputs and inputs."""
+        model, t = self.model, self.tensor
+        joined = (model.queries + 2 * model.keys) // t, model.width
+        return joined, (model.width, model.queries // t), (2 * model.inner // t, model.width), _narrow(model, t)
+
+    @property
+    def block_numel(self) -> int:
+        """Parameters of a block."""
+        return sum(outputs * inputs for outputs, inputs in self.maps) + 2 * self.model.width
+
+    @property
+    def handed_on(self) -> int:
+        """Bytes of the vectors of all tokens."""
+        return self.rows * self.model.width * _BYTES
+
+    def block(self) -> Ways:
+        """Of a block."""
+        model, t, rows = self.model, self.tensor, self.rows
+        some = rows // t, model.width
+        queries, keys = (rows, model.queries // t), (rows, model.keys // t)
+        gated, inner = (rows, 2 * model.inner // t), (rows, model.inner // t)
+        maps = [_linear(rows, *weight) for weight in self.maps]
+        attending = self._attention()
+        norm, add = _moving("_fused_rms_norm", some, some), _moving("add", some, some, some)
+        turning = _moving("mul", queries, queries), _moving("mul", keys, keys)
+        forward = (norm, add) * 2 + (*turning, attending[0], _moving("silu", gated, inner))
+        backward = (_moving("_fused_rms_norm_backward", some, some, some), add) * 2 + (
+            *turning,
+            attending[1],
+            _moving("cat", queries, keys, keys, queries, keys, keys),
+            _moving("silu_backward", inner, gated, gated),
+        )
+        return (
+            (*forward, *(first for first, _ in maps)),
+            (*backward, *(work for _, rest in maps for work in rest)),
+        )
+
+    def embedding(self) -> Ways:
+        """Of looking words up, whose gradients are made whole and then added in fp32."""
+        every = self.rows, self.model.width
+        table = self.words, self.model.width
+        numel = self.words * self.model.width
+        adding = Work("merge", 0.0, (_BYTES + 8.0) * numel, "bf16")
+        return (_moving("embedding", every, every),), (_moving("embedding_dense_backward", every, table), adding)
+
+    def scores(self) -> Ways:
+        """Of the last norm, the scores and the loss."""
+        some, scores = (self.rows // self.tensor, self.model.width), (self.rows, self.words)
+        forward, backward = _linear(self.rows, self.words, self.model.width)
+        return (
+            (_moving("_fused_rms_norm", some, some), forward, _moving("_log_softmax", scores, scores, scores)),
+            (
+                _moving("_log_softmax_backward_data", scores, scores),
+                *backward,
+                _moving("_fused_rms_norm_backward", some, some, some),
+            ),
+        )
+
+    def _attention(self) -> tuple[Work, Work]:
+        model, samples, t = self.model, self.samples, self.tensor
+        query, key = (
+            (samples, numel // t // model.head, model.tokens, model.head) for numel in (model.queries, model.keys)
+        )
+        flop = 4.0 * samples * model.tokens**2 * model.queries / t
+        name = "aten._scaled_dot_product_flash_attention"
+        return (
+            _computing(f"{name}.default", flop, (query, key, key, query)),
+            _computing(f"{name}_backward.default", 2.5 * flop, (query, query, key, key, query, key, key)),
+        )
+
+    def kept(self) -> int:
+        """Bytes that a block keeps for backward: what its norms, maps, attention and gate take."""
+        model = self.model
+        numel = 4 * model.width + 2 * model.queries + 2 * model.keys + 3 * model.inner
+        return self.rows * (_BYTES * numel + 4 * model.queries // model.head) // self.tensor
+
+
+def _narrow(model: Decoder, tensor: int) -> Shape:
+    return model.width, model.inner // tensor
+
+
+def _linear(rows: int, outputs: int, inputs: int) -> tuple[Work, tuple[Work, Work]]:
+    """The product of a linear map, and those of its backward pass."""
+    given, weight, out = (rows, inputs), (outputs, inputs), (rows, outputs)
+    flop = 2.0 * rows * outputs * inputs
+    return (
+        _computing("aten.linear.default", flop, (given, weight, out)),
+        (
+            _computing("aten.mm.default", flop, (out, weight, given)),
+            _computing("aten.mm.default", flop, ((outputs, rows), given, weight), "float32"),
+        ),
+    )
+
+
+def _computing(op: str, flop: float, shapes: Sequence[Shape], out: str = _TYPE) -> Work:
+    """A kernel that computes; in fp32 it adds to what was there."""
+    types = (_TYPE,) * (len(shapes) - 1) + (out,)
+    moved = _BYTES * sum(map(_numel, shapes)) + (6 * _numel(shapes[-1]) if out != _TYPE else 0)
+    return Work(op, flop, float(moved), "bf16", key=(op, tuple(shapes), types))
+
+
+def _moving(op: str, *shapes: Shape) -> Work:
+    """A kernel that waits for memory."""
+    return _computing(f"aten.{op}.default", 0.0, shapes)
+
+
+def _numel(shape: Shape) -> int:
+    count = 1
+    for extent in shape:
+        count *= extent
+    return count

@@ -1,0 +1,1 @@
+"""Timing-only execution of model parallelism on meta tensors."""

@@ -1,0 +1,1 @@
+"""Pipelines whose stages have different numbers of replicas."""

@@ -1,0 +1,1 @@
+"""The real engine: one process per rank, communicating through gloo or NCCL."""

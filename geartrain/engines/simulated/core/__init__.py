@@ -1,0 +1,1 @@
+"""The discrete-event scheduler and the network model of the simulator."""

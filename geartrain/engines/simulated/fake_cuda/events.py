@@ -1,0 +1,127 @@
+"""`torch.cuda.Stream` and `Event` on the rank's virtual time."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any, Self
+
+import torch
+
+from geartrain.common.errors import ScriptError
+from geartrain.engines.simulated.core.streams import Streams
+from geartrain.engines.simulated.fake_cuda import refusals
+
+TYPE = 1  # PyTorch's number for CUDA
+
+_numbers = itertools.count(1)
+timeline: Streams  # the rank's
+
+
+def install(streams: Streams) -> None:
+    """Put the classes where scripts find them, on a rank's virtual time."""
+    global timeline
+    timeline = streams
+    cuda: Any = torch.cuda
+    namespace: Any = torch
+    for owner in (cuda, cuda.streams, namespace):
+        owner.Stream, owner.Event = Stream, Event
+    cuda.ExternalStream = cuda.streams.ExternalStream = ExternalStream
+
+
+class Stream(torch.Stream):
+    """A queue of work on a device."""
+
+    def __new__(cls, device: Any = None, priority: int = 0, **known: Any) -> Self:
+        if "stream_id" in known:
+            number, index = known["stream_id"], known["device_index"]
+        else:
+            index = torch.cuda.current_device() if device is None else torch.cuda._utils._get_device_index(device, True)
+            number = next(_numbers)
+        made = super().__new__(cls, stream_id=number, device_index=index, device_type=TYPE)
+        return made
+
+    def __init__(self, device: Any = None, priority: int = 0, **known: Any) -> None:
+        if priority < 0:
+            timeline.urgent.add(self.key)
+
+    @property
+    def priority(self) -> int:
+        return -1 if self.key in timeline.urgent else 0
+
+    @property
+    def key(self) -> tuple[int, int]:
+        return self.device_index, self.stream_id
+
+    @property
+    def cuda_stream(self) -> int:
+        return int(self.stream_id)
+
+    def wait_event(self, event: Any) -> None:
+        event.wait(self)
+
+    def wait_stream(self, stream: Any) -> None:
+        timeline.wait(timeline.end(stream.key), self.key, timeline.causes.get(stream.key))
+
+    def record_event(self, event: Any = None) -> Any:
+        event = Event() if event is None else event
+        event.record(self)
+        return event
+
+    def query(self) -> bool:
+        return timeline.end(self.key) <= timeline.host.now
+
+    def synchronize(self) -> None:
+        timeline.stand(timeline.end(self.key), self.key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Stream) and self.key == other.key
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __repr__(self) -> str:
+        return f"<torch.cuda.Stream device={self.device} cuda_stream={self.cuda_stream:#x}>"
+
+
+class ExternalStream(Stream):
+    """A stream of another library, which there cannot be."""
+
+    def __new__(cls, stream_ptr: int, device: Any = None, **known: Any) -> Self:
+        raise ScriptError(refusals.text("takes a stream of another CUDA library", "use torch.cuda.Stream()"))
+
+
+class Event(torch.Event):
+    """A place in a stream, and when it is reached."""
+
+    def __new__(cls, enable_timing: bool = False, **how: Any) -> Self:
+        return super().__new__(cls, device=torch.device("cpu"))
+
+    def __init__(self, enable_timing: bool = False, **how: Any) -> None:
+        self.timed = enable_timing
+        self.time: float | None = None
+        self._cause: Any = None
+
+    def record(self, stream: Any = None) -> None:
+        key = timeline.current if stream is None else stream.key
+        self.time, self._cause = timeline.end(key), timeline.causes.get(key)
+
+    def wait(self, stream: Any = None) -> None:
+        if self.time is not None:
+            timeline.wait(self.time, None if stream is None else stream.key, self._cause)
+
+    def query(self) -> bool:
+        return self.time is None or self.time <= timeline.host.now
+
+    def synchronize(self) -> None:
+        if self.time is not None:
+            timeline.stand(self.time)
+
+    def elapsed_time(self, end: Event) -> float:  # type: ignore[override]
+        """Milliseconds between two events."""
+        if not (self.timed and end.timed):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'.")
+        if self.time is None or end.time is None:
+            raise ValueError("Both events must be recorded before calculating elapsed time.")
+        if not (self.query() and end.query()):
+            raise RuntimeError("Both events must be completed before calculating elapsed time: synchronize first")
+        return (end.time - self.time) * 1e3

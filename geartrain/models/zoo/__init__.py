@@ -1,0 +1,1 @@
+"""Model definitions behind the workload presets."""

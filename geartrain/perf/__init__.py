@@ -1,0 +1,1 @@
+"""Descriptions of clusters and workloads, and their cost models. Only `capture` imports PyTorch."""

@@ -1,0 +1,1 @@
+"""Recording the operators and memory allocations of PyTorch code."""

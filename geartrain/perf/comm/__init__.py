@@ -1,0 +1,1 @@
+"""Cost models of collectives and point-to-point messages."""

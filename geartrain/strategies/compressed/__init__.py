@@ -1,0 +1,1 @@
+"""Strategies that compress gradients before sending them."""

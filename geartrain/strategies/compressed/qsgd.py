@@ -1,0 +1,58 @@
+"""QSGD: every number is rounded at random to one of s levels of its block's norm."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from geartrain.distributed.compression import qsgd
+from geartrain.distributed.exchange.gather_sum import GatherSum
+from geartrain.distributed.exchange.recipe import Parts, Recipe
+from geartrain.strategies import papers
+from geartrain.training.authoring import Count, Needs, Range, Size
+
+
+@dataclass(frozen=True, kw_only=True)
+class QSGD(Recipe):
+    """Gradients in a few bits per number.
+
+        Q(x_i) = ||x|| sgn(x_i) xi_i / s,   r_i = s |x_i| / ||x||
+        xi_i   = floor(r_i) + 1 with probability r_i - floor(r_i), else floor(r_i)
+        g     <- sum_i Q(weight_i * g_i),   one all-gather
+
+    The mean over draws is the gradient; in a block of d the variance is at most min(d/s^2, sqrt(d)/s) ||x||^2.
+
+    Differs from the paper: levels are packed in as many bits each, without entropy coding.
+
+    Args:
+        levels: number of levels s, 1 to 127; a value takes 1 + ceil(log2(s + 1)) bits. The default of 7 makes 4 bits.
+        block: number of values that share one norm.
+        bucket_size: largest size of a bucket of gradients; none: one bucket.
+        overlap: send a bucket during backward.
+
+    Costs, per worker and step, for n numbers: (W - 1) (n (1 + ceil(log2(s + 1)))/8 + n/block * element) bytes in W - 1
+    messages per bucket, and decoding W payloads. Nothing is kept.
+
+    Use it with few workers on a slow network, if gradients must be unbiased. 4 bits are an eighth of fp32, but
+    gathering sends W/2 times as much as a ring all-reduce of the same data.
+
+    Example:
+        >>> str(QSGD(levels=1))
+        'qsgd:levels=1'
+    """
+
+    name = "qsgd"
+    paper = papers.QSGD
+    effect = "lossy"
+    needs = Needs(attachable=True)
+
+    levels: Annotated[int, Range(1, 127)] = 7
+    block: Count = 512
+    bucket_size: Size | None = 25 * 2**20
+    overlap: bool = True
+
+    @property
+    def parts(self) -> Parts:
+        """What it is made of."""
+        codec = qsgd.QSGD(levels=self.levels, block=self.block)
+        return Parts(codec=codec, exchange=GatherSum(), bucket_size=self.bucket_size, overlap=self.overlap)

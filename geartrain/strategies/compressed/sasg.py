@@ -1,0 +1,228 @@
+"""SASG: a worker sends its gradient only when it has changed, and of it the largest numbers only."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.common.torch_compat import all_gather_single
+from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.compression.base import Codec, Payload, Streams, packed, unpacked
+from geartrain.distributed.compression.dense import Dense
+from geartrain.distributed.compression.error_feedback import ErrorFeedback
+from geartrain.distributed.compression.top_k import TopK
+from geartrain.distributed.exchange.pipeline import flats_of, load_state, shared_stream
+from geartrain.perf.capture.accounting import repeats
+from geartrain.strategies import papers
+from geartrain.strategies.compressed import top_k
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.training.authoring import (
+    Attachment,
+    BucketExchange,
+    Context,
+    Count,
+    Equivalence,
+    GradientAttachment,
+    Loop,
+    Needs,
+    Share,
+    Strategy,
+    exchanged,
+)
+from geartrain.training.checkpoint.resharding import handed_on
+from geartrain.training.core.buckets import bucket_layouts, trainable
+
+
+@dataclass(frozen=True, kw_only=True)
+class SASG(Strategy):
+    """Workers skip uploads that would change little, and otherwise send only their largest gradient values.
+
+        g_i  = gradient of worker i's samples at w
+        h_i  = gradient of the same samples at the weights of its last upload
+        if |g_i - h_i|^2 > slack/W^2 * mean of |g|^2 over the last `delay` steps, or that upload is `delay` steps old:
+            u_i  = g_i/W + e_i
+            s_i <- the k largest |u_i|, sent to all;   k = max(1, floor(density * n))
+            e_i <- u_i - s_i
+        g   <- sum_i s_i        new or old ones, on every worker
+
+    Differs from the paper: without a server, each worker sends to all others and keeps all s_i; the learning rate is
+    applied to the sum and not before the selection, so old values get the current rate; |g|^2 replaces
+    |w(t+1) - w(t)|^2 divided by the squared rate, which is the same for plain SGD. If workers have different shares of
+    the batch, each gradient is multiplied by W times the share of its worker before it is compared.
+
+    Args:
+        density: share of the values that is sent, in (0, 1]; 0.01 as in the paper (recalled). With 1 it is LASG, and an
+            upload is the gradient itself, without indices.
+        delay: largest number of steps between two uploads of a worker, over which the mean is taken, too; 1 or more.
+            With 1 every step uploads. The paper's is 10 (recalled).
+        slack: how much a gradient may change without an upload, 0 or more; 1 in LAG, from which the rule comes.
+
+    Costs, per worker and step: one byte to every worker, and for an upload k (element + 4) bytes to each; a second
+    forward and backward in every step that is not an upload by age. Memory: the weights of the last upload, the error
+    feedback, and W messages.
+
+        T = 2 t_c + t_flags + alpha + (W - 1) k (element + 4)/B        if anybody uploads, else 2 t_c + t_flags
+
+    Use it if sending takes much longer than computing, because it computes twice to send less often. Not if `top_k`
+    already hides its messages behind backward, and not with dropout, which differs between the two gradients. Gradient
+    values decide what is sent, so it cannot run on shapes alone. Your own loop has to call `optimizer.step(closure)`,
+    as for L-BFGS; clipping in the closure uses the worker's own gradients.
+
+    Example:
+        >>> str(SASG(density=1.0, delay=50))
+        'sasg:density=1.0,delay=50'
+    """
+
+    name = "sasg"
+    paper = papers.SASG
+    effect = "lossy"
+    needs = Needs(data_dependent=True, attachable=True, closure=True)
+    on_resize = "own"
+
+    density: Share = 0.01
+    delay: Count = 10
+    slack: float = 0.1
+
+    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+        if ctx.num_workers == 1:
+            return exchanged(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
+        return _SASG(self, ctx, loop)
+
+    def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
+        """What was not sent is handed on; then all upload, as after a start."""
+        return handed_on(states, rank, num_workers)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        every = top_k.TopK(density=0.3, bucket_size=None, overlap=False)
+        return (
+            Equivalence(SASG(density=0.3, delay=1), "equals", every),
+            Equivalence(SASG(density=1.0, delay=1), "equals", Synchronous()),
+        )
+
+
+class _SASG(GradientAttachment):
+    """When backward has ended, the buckets hold the worker's own gradients; the step makes them global."""
+
+    owns_step = True
+
+    def __init__(self, strategy: SASG, ctx: Context, loop: Loop) -> None:
+        self._layouts = bucket_layouts(trainable(loop.model), None)
+        super().__init__(loop, self._layouts, BucketExchange(), ctx.workers, overlap=False)
+        self._strategy, self._ctx, self._loop = strategy, ctx, loop
+        dense, self._shapes = strategy.density == 1, flats_of(self._layouts)
+        self._codec: Codec = Dense() if dense else ErrorFeedback(inner=TopK(density=strategy.density))
+        self._streams = Streams(ctx.rng("codec"), shared_stream(ctx))
+        self._left = [self._codec.init(shape) for shape in self._shapes]
+        self._like = [self._encoded(index, torch.zeros_like(flat)) for index, flat in enumerate(self._buckets.flats)]
+        self._messages = [[packed(like).clone() for like in self._like] for _ in range(ctx.num_workers)]
+        self._before = [parameter.detach().clone() for parameter in self._parameters]  # at the last upload
+        self._age = strategy.delay  # steps since then
+        self._sizes = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
+
+    def step(self, take: Callable[[], Any]) -> None:
+        uploads = self._age >= self._strategy.delay or self._has_changed()
+        with torch.no_grad():
+            if uploads:
+                self._choose()
+            self._age += 1
+            self._send(uploads)
+            with self._ctx.trace.span("decompress"), repeats(self, "sum"):
+                self._add_up()
+            self._sizes.append(_squared(self._buckets.flats))
+        take()
+
+    def _add_up(self) -> None:
+        """The buckets become the sum of all messages, new and old ones."""
+        for index, flat in enumerate(self._buckets.flats):
+            flat.zero_()
+            for messages in self._messages:
+                payload = Payload(unpacked(messages[index], self._like[index]))
+                self._codec.add(payload, self._shapes[index], flat)
+
+    def _has_changed(self) -> bool:
+        workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._sizes) / self._strategy.delay
+        pairs = zip(self._buckets.flats, self._gradients_before(), strict=True)
+        change = workers**2 * _squared(now - before for now, before in pairs)
+        return not change <= allowed / workers**2  # what is not a number is news, too
+
+    def _gradients_before(self) -> list[Tensor]:
+        """The gradients of this step's samples at the weights of the last upload, like the buckets."""
+        gradients = [parameter.grad for parameter in self._parameters]
+        statistics = [(buffer, buffer.clone()) for buffer in self._loop.model.buffers()]
+        self._swap_weights()
+        for parameter in self._parameters:
+            parameter.grad = None
+        try:
+            self._loop.again()
+            return [torch.cat([_flat_gradient(p) for p in one.parameters]).mul_(self._weight) for one in self._layouts]
+        finally:
+            self._swap_weights()
+            for parameter, gradient in zip(self._parameters, gradients, strict=True):
+                parameter.grad = gradient
+            with torch.no_grad():
+                for buffer, value in statistics:
+                    buffer.copy_(value)
+
+    def _swap_weights(self) -> None:
+        for index, parameter in enumerate(self._parameters):
+            parameter.data, self._before[index] = self._before[index], parameter.data
+
+    def _encoded(self, index: int, flat: Tensor) -> tuple[Tensor, ...]:
+        with self._ctx.trace.span("compress"), repeats(self, "encode", index):
+            encoded = self._codec.encode(flat, self._shapes[index], self._left[index], self._streams)
+        payload, self._left[index] = encoded
+        return payload.sent
+
+    def _choose(self) -> None:
+        """This worker's message is a new one."""
+        for index, flat in enumerate(self._buckets.flats):
+            self._messages[self._ctx.rank][index].copy_(packed(self._encoded(index, flat)))
+        for before, now in zip(self._before, self._parameters, strict=True):
+            before.copy_(now)
+        self._age = 0
+        self._ctx.trace.count("uploads", 1)
+
+    def _send(self, uploads: bool) -> None:
+        """New messages go to all workers, after each has said whether it has one."""
+        workers, group, device = range(self._ctx.num_workers), self._ctx.workers, self._ctx.device
+        said = torch.empty(len(workers), dtype=torch.uint8, device=device)
+        all_gather_single(said, torch.full((1,), uploads, dtype=torch.uint8, device=device), group=group)
+        works: list[dist.Work] = []
+        for source in said.nonzero().flatten().tolist():
+            for message in self._messages[source]:
+                if source == self._ctx.rank:
+                    works += [work for to in workers if to != source for work in post_send(message, to, group)]
+                else:
+                    works += post_recv(message, source, group)
+        wait_all(works)
+
+    def state_dict(self) -> dict[str, Any]:
+        own = {"age": self._age, "before": self._before}
+        return {"left": self._left, "own": own, "messages": self._messages, "sizes": list(self._sizes)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for mine, left in zip(self._left, state["left"], strict=True):
+            load_state(mine, left)
+        if len(state["messages"]) != self._ctx.num_workers:
+            return  # every worker begins with an upload, as after a start
+        self._age = state["own"]["age"]
+        self._sizes.extend(state["sizes"])
+        saved = [*state["own"]["before"], *chain(*state["messages"])]
+        for tensor, value in zip([*self._before, *chain(*self._messages)], saved, strict=True):
+            tensor.copy_(value)
+
+
+def _flat_gradient(parameter: Tensor) -> Tensor:
+    gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+    return gradient.detach().reshape(-1)
+
+
+def _squared(tensors: Iterable[Tensor]) -> float:
+    return sum(float(tensor.square().sum()) for tensor in tensors)

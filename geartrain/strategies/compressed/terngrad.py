@@ -1,0 +1,63 @@
+"""TernGrad: every number becomes -s, 0 or s at random, s the largest of its tensor."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from geartrain.distributed.compression import terngrad
+from geartrain.distributed.exchange.all_reduce import AllReduce
+from geartrain.distributed.exchange.gather_sum import GatherSum
+from geartrain.distributed.exchange.recipe import Parts, Recipe
+from geartrain.strategies import papers
+from geartrain.training.authoring import Needs, Size
+
+
+@dataclass(frozen=True, kw_only=True)
+class TernGrad(Recipe):
+    """Gradients in three values.
+
+        s   = max |x| per tensor,   t_j = sgn(x_j) Bernoulli(|x_j| / s)
+        g  <- sum_i s_i t_i                                 scaler=own: 2 bits a number, one all-gather
+        g  <- (max_i s_i) sum_i t_i                         scaler=shared: sums in [-W, W], one all-reduce of bytes
+
+    The mean over draws is the gradient.
+
+    Differs from the paper: no clipping at 2.5 standard deviations; workers exchange gradients without a server.
+
+    Args:
+        scaler: "shared": the largest s of all workers, which a small all-reduce finds first, so that the data can be
+            summed; for up to 127 workers; "own": each worker's own s.
+        bucket_size: largest size of a bucket of gradients; none: one bucket.
+        overlap: send a bucket during backward.
+
+    Costs, per worker and step, for n numbers in T tensors: shared, by a ring, 2 (W - 1)/W (n + T element) bytes in 4
+    (W - 1) messages per bucket; own (W - 1) (n/4 + T element) bytes in W - 1. Nothing is kept.
+
+    Use "own" with up to 8 workers; with more, "shared" sends less. Its variance is higher than that of `qsgd` with 4
+    bits. With "shared", only the search for the largest s is hidden behind backward, because encoding needs its result.
+
+    Example:
+        >>> str(TernGrad(scaler="own"))
+        'terngrad:scaler=own'
+    """
+
+    name = "terngrad"
+    paper = papers.TERNGRAD
+    effect = "lossy"
+    needs = Needs(attachable=True)
+
+    scaler: Literal["shared", "own"] = "shared"
+    bucket_size: Size | None = 25 * 2**20
+    overlap: bool = True
+
+    @property
+    def parts(self) -> Parts:
+        """What it is made of."""
+        shared = self.scaler == "shared"
+        return Parts(
+            codec=terngrad.SharedTernGrad() if shared else terngrad.TernGrad(),
+            exchange=AllReduce() if shared else GatherSum(),
+            bucket_size=self.bucket_size,
+            overlap=self.overlap,
+        )

@@ -1,0 +1,75 @@
+"""Top-k: each worker sends its k largest numbers with their places, and keeps the rest for later."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from geartrain.distributed.compression import top_k
+from geartrain.distributed.exchange.gather_sum import GatherSum
+from geartrain.distributed.exchange.recipe import Feedback, Parts, Recipe
+from geartrain.strategies import papers
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.training.authoring import Equivalence, Needs, Share, Size
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopK(Recipe):
+    """Sparse gradients: the largest numbers now, the others when they have grown.
+
+        u_i  = weight_i * g_i + e_i
+        S_i  = places of the k largest |u_i|,   k = max(1, floor(density * n))  per bucket
+        g   <- sum_i u_i on S_i,                one all-gather of (values, places)
+        e_i <- u_i with S_i zeroed              so that  sent + new e = gradient + old e, to the bit
+
+    Differs from the paper: k is counted per bucket, not over the whole gradient, unless there is one bucket; gradients
+    are weighted by samples before, so nothing is divided by W; densities do not warm up.
+
+    Args:
+        density: share of the elements that is sent, in (0, 1]; 0.001 in the survey's code, 0.01 here.
+        feedback: "error_feedback" as above; "momentum_correction" also applies the optimizer's momentum to what is kept
+            (DGC), and needs SGD with momentum; "none" drops what is not sent.
+        bucket_size: largest size of a bucket of gradients; none: one bucket.
+        overlap: send a bucket during backward.
+
+    Costs, per worker and step: (W - 1) k (element + 4) bytes in W - 1 messages per bucket. With fp32 and density 0.01 a
+    payload has 2 % of the gradients' bytes; a ring all-reduce sends 2 (W - 1)/W times those, so that what goes on the
+    wire is W % of it. One copy of the gradients is kept, two with momentum correction. Choosing reads a bucket several
+    times.
+
+        T = (W - 1) alpha + (W - 1) P/B,   P = k (element + 4)        by the cluster's all-gather
+
+    Use it with few workers on a slow network: its traffic grows with W, which `gtop_k` avoids. With small layers or a
+    fast network, selecting the values takes longer than it saves. If the optimizer has momentum, values that are sent
+    late lack it; momentum correction solves that.
+
+    Example:
+        >>> str(TopK(density=0.001))
+        'top_k:density=0.001'
+    """
+
+    name = "top_k"
+    paper = papers.COMM_SURVEY
+    effect = "lossy"
+    needs = Needs(attachable=True)
+
+    density: Share = 0.01
+    feedback: Feedback = "error_feedback"
+    bucket_size: Size | None = 25 * 2**20
+    overlap: bool = True
+
+    @property
+    def parts(self) -> Parts:
+        """What it is made of."""
+        return Parts(
+            codec=top_k.TopK(density=self.density),
+            exchange=GatherSum(),
+            feedback=self.feedback,
+            bucket_size=self.bucket_size,
+            overlap=self.overlap,
+        )
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(TopK(density=1.0), "equals", Synchronous()),
+            Equivalence(TopK(density=1.0, feedback="none", bucket_size=64, overlap=False), "equals", Synchronous()),
+        )

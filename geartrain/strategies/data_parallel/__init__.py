@@ -1,0 +1,1 @@
+"""Data-parallel strategies that exchange uncompressed gradients in every step."""

@@ -1,0 +1,1 @@
+"""Strategies in which workers exchange models or gradients only with their neighbors in a graph."""

@@ -1,0 +1,120 @@
+"""GossipFL: each worker averages a part of its model with one other worker, chosen for a fast link."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+
+from geartrain.common.seeding import stream_seed
+from geartrain.distributed.averaging.model_average import FlatTensors
+from geartrain.distributed.averaging.replica_groups import average_all
+from geartrain.distributed.compression.random_k import RandomK
+from geartrain.distributed.exchange.pipeline import shared_stream
+from geartrain.strategies import papers
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.decentralized.dpsgd import DPSGD
+from geartrain.strategies.decentralized.gossipfl.peer_selection import Peers, swap
+from geartrain.training.authoring import Alone, Attachment, Context, Count, Equivalence, Loop, Needs, Share, Strategy
+from geartrain.training.core.buckets import trainable
+
+
+@dataclass(frozen=True, kw_only=True)
+class GossipFL(Strategy):
+    """Sparse gossip: in each step, pairs of workers with a fast link average a part of their models (SAPS-PSGD).
+
+        m       <- max(1, floor(density * n)) random indices, the same on all workers
+        (i, j)  <- pairs of workers: a random matching of fast pairs, or of pairs that have not met for `window` steps
+                   if the recent ones do not connect all workers
+        x_i[m]  <- (x_i[m] + x_j[m]) / 2
+        x_i     <- x_i - lr * g_i             with the task's optimizer, before or after the exchange
+        answer     the mean of all models, by one all-reduce at the end
+
+    Differs from the paper: the time of an exchange is measured for all pairs at the start, and not given as a matrix; a
+    share of the pairs is fast, and not those above a bandwidth; all workers compute the pairs themselves, without a
+    coordinator.
+
+    Args:
+        density: share of the model that is exchanged, in (0, 1]; 0.01 as in the paper.
+        order: "adapt_then_combine": update, then exchange; "combine_then_adapt": gradients of the model before the
+            exchange, applied after it, as in the paper's proof.
+        fast: share of the pairs that count as fast, in (0, 1]; 0.4 as in the authors' simulation. With 1 all pairs are
+            equal, and nothing is measured.
+        window: number of steps for which a pair counts as connected after it has met, 1 or more. The authors' code uses
+            2, with which recent pairs connect all workers too rarely; 10 is chosen.
+
+    Costs, per worker and step, for n values: density * n elements in one message. At the start W - 1 rounds of 3 such
+    messages; at the end an all-reduce of the model. A second copy of the model. Each worker computes the matching of a
+    step itself, which takes 1 ms for 32 workers and 8 ms for 100.
+
+        T = t_c + alpha + density n element / B,    B of the slowest pair of the step
+
+    Use it between many sites with slow links of different bandwidth. Not for few workers on equal links, where models
+    agree better with `local_sgd` for the same number of bytes. Batch-norm statistics stay local until the end; all
+    workers have the same weight, whatever their share of the samples, and must take the same number of steps.
+
+    Example:
+        >>> str(GossipFL(density=0.1, fast=1.0))
+        'gossipfl:density=0.1,fast=1.0'
+    """
+
+    name = "gossipfl"
+    paper = papers.GOSSIPFL
+    effect = "gossip"
+    needs = Needs(attachable=True, timed=True)
+    on_resize = "own"
+
+    density: Share = 0.01
+    order: Literal["adapt_then_combine", "combine_then_adapt"] = "adapt_then_combine"
+    fast: Share = 0.4
+    window: Count = 10
+
+    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+        return Alone() if ctx.num_workers == 1 else _GossipFL(self, ctx, loop)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(GossipFL(density=1.0), "close", Synchronous(), num_workers=2, linear=True),
+            Equivalence(GossipFL(density=1.0, order="combine_then_adapt"), "equals", DPSGD(), num_workers=2),
+        )
+
+
+class _GossipFL(Attachment):
+    saved = ("_step", "_peers")
+
+    def __init__(self, strategy: GossipFL, ctx: Context, loop: Loop) -> None:
+        self._ctx, self._model = ctx, loop.model
+        self._combines_first = strategy.order == "combine_then_adapt"
+        self._copy = FlatTensors(trainable(loop.model))
+        self._codec, self._shared = RandomK(density=strategy.density), shared_stream(ctx)
+        flats, density = self._copy.flats, strategy.density
+        self._peers = Peers.measured(ctx, flats, density, strategy.fast, window=strategy.window)
+        self._step = 0
+
+    def before_step(self) -> None:
+        if self._combines_first:
+            self._combine()
+
+    def after_step(self) -> None:
+        if not self._combines_first:
+            self._combine()
+        self._step += 1
+
+    @torch.no_grad()
+    def _combine(self) -> None:
+        other = self._peers.of(self._ctx.rank, self._step)
+        if other is None:  # of an odd number of workers one has a break
+            return
+        self._shared.manual_seed(stream_seed(self._ctx.seed, -1, f"places {self._step}"))
+        self._copy.pack_parameters()
+        for flat in self._copy.flats:
+            mine, places = self._codec.pick(flat, self._shared)
+            flat.index_copy_(0, places, mine.add(swap(mine, other, self._ctx.workers)).mul_(0.5))
+        self._copy.unpack_parameters()
+
+    def finish(self) -> None:
+        """The answer: the mean of all models."""
+        self._copy.pack_parameters()
+        average_all(self._copy.flats, self._model, self._ctx.workers)
+        self._copy.unpack_parameters()

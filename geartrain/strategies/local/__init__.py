@@ -1,0 +1,1 @@
+"""Strategies that take several local steps between model averages."""

@@ -1,0 +1,119 @@
+"""DaSGD: local SGD whose averages are merged `delay` steps after they began."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from geartrain.distributed.averaging.periodic import Averaging, Merge, ModelAveraging
+from geartrain.distributed.exchange.schedule import Every
+from geartrain.strategies import papers
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.local.cocod_sgd import CoCoDSGD
+from geartrain.strategies.local.local_sgd import LocalSGD
+from geartrain.training.authoring import Attachment, Context, Equivalence, Loop, Range, StrategyError
+
+
+@dataclass(frozen=True, kw_only=True)
+class DaSGD(ModelAveraging):
+    """Local SGD whose averages travel during the next `delay` steps.
+
+        w_i(t+1) = w_i(t) - lr * g_i(t)                          every step, with the task's optimizer
+        at t = m * period:          w_avg <- sum_j p_j * w_j(t)  begins, not waited for
+        at t = m * period + delay:  w_i <- kept * w_i + (1 - kept) * w_avg                            merge=blend
+                                    w_i <- w_i + (1 - kept) * (w_avg - w_i(m * period))               merge=displacement
+
+        mean after a blend = kept * mean before + (1 - kept) * w_avg: of the progress of the hidden steps a share of
+        1 - kept is discarded; a displacement keeps all of it.
+
+    Differs from the paper: workers weigh in the average by their samples, which is the same where all take as many;
+    with a delay of 0 all workers are merged, where the authors' code merges the last one only; merge=displacement is no
+    part of it; after the last step the models are averaged once more.
+
+    Args:
+        period: steps between two averages, 1 or more; 4 in the authors' script.
+        delay: steps between the start of an average and its use, 0 to `period`; 1 in the authors' script.
+        kept: weight of the worker's own model when it is merged with the average, 0 to 1; 0.25 in the authors' script.
+        merge: "blend" as in the paper; "displacement" adds the change that averaging made, so that no progress is lost;
+            for comparison.
+
+    Costs, per worker and step, for M bytes of parameters: 1/period of an all-reduce, with a ring 2 M (W - 1)/W bytes in
+    2 (W - 1) messages. One extra copy of the model, two with "displacement".
+
+        round = period * t_c + max(0, A - delay * t_c),    t_c a step, A the all-reduce
+
+    Use it on a slow network, with delay = ceil(A / t_c), which hides the whole all-reduce. A blend loses a share of 1 -
+    kept of the progress of the last `delay` steps: keep delay / period small, or raise the learning rate. Batch-norm
+    statistics and the optimizer's state stay local to each worker. All workers must take the same number of steps. A
+    single worker blends with its own older model.
+
+    Example:
+        >>> str(DaSGD(period=8, delay=2))
+        'dasgd:period=8,delay=2'
+    """
+
+    name = "dasgd"
+    paper = papers.DASGD
+    plain_alone = False
+
+    delay: int = 1
+    kept: Annotated[float, Range(0, 1)] = 0.25
+    merge: Literal["blend", "displacement"] = "blend"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.delay > self.period:
+            raise StrategyError(
+                f"dasgd: delay={self.delay} is longer than period={self.period}: one average is in flight at most.\n"
+                "  give a delay from 0 to the period"
+            )
+
+    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+        return _DaSGD(self, ctx, loop)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        whole = DaSGD(period=5, delay=5, kept=0.0, merge="displacement")
+        return (
+            Equivalence(DaSGD(period=1, delay=0, kept=0.0), "close", Synchronous(), linear=True),
+            Equivalence(DaSGD(delay=0, kept=0.0), "equals", LocalSGD()),
+            Equivalence(DaSGD(period=2, delay=0, kept=0.0), "equals", LocalSGD(period=2)),
+            Equivalence(whole, "equals", CoCoDSGD()),
+            Equivalence(DaSGD(period=1, delay=1, kept=0.0, merge="displacement"), "equals", CoCoDSGD(period=1)),
+            Equivalence(DaSGD(delay=0), "equals", Single(), num_workers=1),
+            Equivalence(DaSGD(merge="displacement"), "equals", Single(), num_workers=1),
+        )
+
+    @property
+    def hidden_steps(self) -> int:
+        return self.delay
+
+    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
+        # Copy into the flat tensor and weigh; then blend tensor by tensor, or keep a copy, subtract it, and add.
+        if self.merge == "blend":
+            return Merge(passes=7, kernels=2 + num_tensors, copies=1)
+        return Merge(passes=12, kernels=4 + num_tensors, copies=2)
+
+
+class _DaSGD(Averaging):
+    def __init__(self, strategy: DaSGD, ctx: Context, loop: Loop) -> None:
+        self._kept, self._blends = strategy.kept, strategy.merge == "blend"
+        super().__init__(ctx, loop, Every(period=strategy.period, delay=strategy.delay), keep_sent=not self._blends)
+        self._replaces = strategy.delay == 0 and strategy.kept == 0
+
+    def after_step(self) -> None:
+        super().after_step()
+        if self._schedule.delay and self._schedule.applied(self._step):
+            self._merge()
+        if self._schedule.due(self._step):
+            self._average.start()
+            if not self._schedule.delay:
+                self._merge()
+
+    def _merge(self) -> None:
+        self._average.wait()
+        if self._blends:
+            self._average.blend(self._kept)
+        else:
+            self._average.displace(self._kept)
+        self._apart = not self._replaces

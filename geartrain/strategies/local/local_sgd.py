@@ -1,0 +1,116 @@
+"""LocalSGD: every worker takes steps of its own, and every `period` steps their models are averaged."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+from geartrain.distributed.averaging.model_average import FlatSum
+from geartrain.distributed.averaging.periodic import Averaging, Merge, ModelAveraging
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
+from geartrain.distributed.exchange.schedule import Every
+from geartrain.strategies import papers
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.training.authoring import Alone, Attachment, Context, Equivalence, Loop, StrategyError
+from geartrain.training.core.buckets import trainable
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalSGD(ModelAveraging):
+    """Workers train apart and average their models every few steps.
+
+        w_i(t+1) = w_i(t) - lr * g_i(t)                          every step, with the task's optimizer
+        w_i(t)  <- sum_j p_j * w_j(t)                            every `period` steps after step `switch`
+        g_i(t)  <- sum_j p_j * g_j(t)                            in the first `switch` steps: synchronous SGD
+
+    With p_j = 1/W it is local SGD, with p_j the share of worker j in the samples it is FedAvg with all clients, and
+    with `switch` post-local SGD.
+
+    Differs from the paper: all workers take part in every average, where FedAvg draws some of the clients.
+
+    Args:
+        period: steps between two averages, 1 or more.
+        switch: post-local SGD: number of synchronous steps at the start, 0 or more.
+        weights: "samples": p_j is the worker's share of the samples since the last average, as in FedAvg; "equal": 1/W,
+            as in local SGD. They differ only if batch sizes differ.
+
+    Costs, per worker and step, for M bytes of parameters: 1/period of an all-reduce, with a ring 2 M (W - 1)/W bytes in
+    2 (W - 1) messages. The first `switch` steps cost an all-reduce of the gradients each, after backward. One extra
+    copy of the model.
+
+        round = period * t_c + A,    t_c a step, A the all-reduce
+
+    Use it if the network is slow compared with a step: it communicates `period` times less often. With a long period,
+    do not use it if data differs much between workers, because models drift apart. Batch-norm statistics and the
+    optimizer's state stay local to each worker; after the last step, models are averaged once more. All workers must
+    take the same number of steps: if a gradient scaler skips a step on one worker only, the run ends with an error.
+
+    Example:
+        >>> str(LocalSGD(period=8, switch=100))
+        'local_sgd:period=8,switch=100'
+    """
+
+    name = "local_sgd"
+    paper = papers.LOCAL_SGD
+
+    switch: int = 0
+    weights: Literal["samples", "equal"] = "samples"
+
+    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+        if ctx.num_workers == 1:
+            return Alone()
+        return _LocalSGD(self, ctx, loop)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(LocalSGD(period=1), "close", Synchronous(), linear=True),
+            Equivalence(LocalSGD(switch=1000), "equals", Synchronous()),
+            Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
+        )
+
+    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
+        # Copy into the flat tensor, weigh, copy back tensor by tensor. Before `switch` gradients are summed as well.
+        copies = 0 if num_workers == 1 else 1 + (self.switch > 0)
+        return Merge(passes=6, kernels=2 + num_tensors, copies=copies)
+
+    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
+        cost = super().cost(workload, place, batch, model)
+        return replace(cost, notes=(f"after step {self.switch}",)) if self.switch else cost
+
+
+class _LocalSGD(Averaging):
+    def __init__(self, strategy: LocalSGD, ctx: Context, loop: Loop) -> None:
+        if strategy.switch and loop.skip_unused:
+            raise StrategyError(
+                f"{strategy} gives parameters that nobody used a gradient of zero in its first {strategy.switch} "
+                "steps.\n  leave out skip_unused, or switch=0"
+            )
+        super().__init__(ctx, loop, Every(period=strategy.period, start=strategy.switch))
+        self._switch = strategy.switch
+        self._equal_share = 1 / ctx.num_workers if strategy.weights == "equal" else None
+        self._gradients = FlatSum(ctx, trainable(loop.model)) if strategy.switch else None
+
+    def gradients_ready(self) -> None:
+        share = self._loop.share() if self._equal_share is None else self._equal_share
+        if self._gradients is None:
+            self._average.count(share)
+            return
+        self._gradients.pack_gradients()
+        self._gradients.start(share, self._gradients.pack_gradients)
+        self._gradients.wait()
+        self._gradients.unpack_gradients()
+
+    def after_step(self) -> None:
+        if self._gradients is None:
+            super().after_step()
+            if self._schedule.due(self._step):
+                self.finish()
+            return
+        self._step += 1
+        if self._step == self._switch:
+            self._gradients = None
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        if self._step >= self._switch:
+            self._gradients = None

@@ -1,0 +1,1 @@
+"""Strategies that shard or split the model across workers."""

@@ -1,0 +1,1 @@
+"""Strategies that aggregate gradients on parameter servers or in a switch."""

@@ -1,0 +1,142 @@
+"""APAM: AMSGrad on a server that applies gradients one by one, as they come."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Work, Workload
+from geartrain.distributed.servers.async_server import AsynchronousServer, Past, ServerUpdate, Serving
+from geartrain.distributed.servers.async_server_cost import serving_cost
+from geartrain.strategies import papers
+from geartrain.training.authoring import Context, Momentum, Positive, Stateful, StrategyError, Task
+
+_KERNELS = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17), "amsgrad": (7, 20)}
+"""rule -> operations of one update, and tensors that they read and write together."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class APAM(AsynchronousServer):
+    """A master applies the workers' gradients one by one, by AMSGrad.
+
+        worker:   g <- gradient at its copy of x;  send g;  x <- what the master replies
+        master:   on a gradient g, as update k:
+                      m    <- beta1 m + (1 - beta1) g
+                      v    <- beta2 v + (1 - beta2) g * g
+                      vhat <- max(vhat, v)                                          element by element
+                      x    <- x - alpha_k m / (sqrt(vhat) + eps);   reply x
+
+        alpha_k = rate                                     divided by sqrt(k) if step = "inverse_root"
+                  * sqrt(1 - beta2^k) / (1 - beta1^k)      with bias correction
+
+    Differs from the paper: no projection, as in its experiments; each gradient is answered by itself, as in the
+    authors' code; data are dealt to the workers, not drawn by each from all. The version for shared memory is not here.
+
+    Args:
+        rule: "amsgrad"; "adam", which uses v instead of vhat; "momentum", x <- x - alpha_k m; "sgd", x <- x - alpha_k
+            g, the baseline of the paper. The task's own optimizer is not used.
+        rate: learning rate alpha, above 0; 1e-4 and 1e-3 in the authors' scripts.
+        step: "constant", as in the paper's experiments with networks; "inverse_root", as in its theory.
+        bias_correction: correct the averages for their start at zero, as in the authors' code; the paper does not.
+        beta1, beta2: from 0, below 1; 0.9 and 0.999 in the authors' scripts.
+        eps: above 0; 1e-8 in the authors' code, nothing in the paper, which 1e-30 comes to.
+        weight_decay: 0 or more; this times the master's x is added to g.
+        max_delay: above 0: a single worker computes each gradient at an older model, 0 to max_delay updates old, drawn
+            at random. So the paper studies delay alone. 0: training with several workers.
+
+    Costs, per step, for M bytes of parameters: a worker sends M in one message, the master W M in W messages. At the
+    end of a run, outside steps, every worker sends two elements and gets M. The master holds 6 + W times M, a worker 2.
+
+        step = max(t_c + 2 (alpha + M/B) + t_apply,  W (t_apply + M/B))
+
+    Use it if the model needs an adaptive optimizer and workers should not wait for each other. The speedup is linear
+    until the master's link or its updates are busy all the time. Delays grow with W, so a high learning rate loses
+    more.
+
+    Example:
+        >>> str(APAM(rate=1e-4, rule="adam"))
+        'apam:rule=adam,rate=0.0001'
+    """
+
+    name = "apam"
+    paper = papers.APAM
+    plain_alone = False
+
+    rule: Literal["amsgrad", "adam", "momentum", "sgd"] = "amsgrad"
+    rate: Positive = 1e-3
+    step: Literal["constant", "inverse_root"] = "constant"
+    bias_correction: bool = True
+    beta1: Momentum = 0.9
+    beta2: Momentum = 0.999
+    eps: Positive = 1e-8
+    weight_decay: float = 0.0
+    max_delay: int = 0
+
+    def serving(self, num_workers: int) -> Serving:
+        if self.max_delay and num_workers != 1:
+            raise StrategyError(
+                f"apam: max_delay={self.max_delay} draws the delays of one worker, and {num_workers} have delays of "
+                "their own.\n  use one worker, or max_delay=0"
+            )
+        return Serving(gather=1, blocking=True)
+
+    def past(self, ctx: Context) -> Past | None:
+        return Past(self.max_delay, ctx.rng("delays")) if self.max_delay else None
+
+    def update(self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int) -> ServerUpdate:
+        return AdaptiveUpdate(self, flat)
+
+    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
+        kernels, tensors = _KERNELS[self.rule]
+        if self.weight_decay:
+            kernels, tensors = kernels + 1, tensors + 3
+        numel, nbytes = workload.num_parameters, workload.gradient_bytes
+        work = Work("update", kernels * numel, tensors * nbytes, workload.dtype, kernels)
+        updating = cost_terms.work_time(work, place, place.num_workers, model)
+        past = self.max_delay + 1 if self.max_delay else 0
+        serving = self.serving(place.num_workers)
+        return serving_cost(serving, updating, workload, place, batch, model, state=3 * nbytes, past=past)
+
+
+class AdaptiveUpdate(Stateful):
+    """The master's rule for x, which is 1-D."""
+
+    saved = ("_k", "m", "v", "vhat")
+
+    def __init__(self, strategy: APAM, flat: Tensor) -> None:
+        self._strategy, self._x, self._k = strategy, flat, 0
+        self.gradient = torch.zeros_like(flat)
+        self.m, self.v, self.vhat = (torch.zeros_like(flat) for _ in range(3))
+
+    def apply(self, staleness: Sequence[int] = ()) -> None:
+        """One update with `gradient`; how old it is does not matter to the rule."""
+        s, g = self._strategy, self.gradient
+        self._k += 1
+        if s.weight_decay:
+            g = g.add(self._x, alpha=s.weight_decay)
+        if s.rule == "sgd":
+            self._x.add_(g, alpha=-self._alpha())
+            return
+        self.m.lerp_(g, 1 - s.beta1)
+        if s.rule == "momentum":
+            self._x.add_(self.m, alpha=-self._alpha())
+            return
+        self.v.mul_(s.beta2).addcmul_(g, g, value=1 - s.beta2)
+        if s.rule == "amsgrad":
+            torch.maximum(self.vhat, self.v, out=self.vhat)
+        second = self.vhat if s.rule == "amsgrad" else self.v
+        self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-self._alpha())
+
+    def _alpha(self) -> float:
+        s, k = self._strategy, self._k
+        alpha = s.rate / math.sqrt(k) if s.step == "inverse_root" else s.rate
+        if not s.bias_correction or s.rule == "sgd":
+            return alpha
+        second = 1.0 if s.rule == "momentum" else math.sqrt(1 - s.beta2**k)
+        return alpha * second / (1 - s.beta1**k)

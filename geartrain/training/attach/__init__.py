@@ -1,0 +1,1 @@
+"""Running a strategy inside the user's own training loop."""

@@ -1,0 +1,1 @@
+"""The interfaces between tasks, strategies and engines."""

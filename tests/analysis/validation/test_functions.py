@@ -1,0 +1,47 @@
+"""Figures name functions of a list, in which all of the project's own are."""
+
+from pathlib import Path
+
+import pytest
+
+from geartrain.analysis.validation.functions import FUNCTIONS, function_named
+from geartrain.analysis.validation.published import MISSED, UNPREDICTED, check_published, load_figures
+from tests.analysis.validation.test_published import HEAD
+
+FOLDER = Path(__file__).parents[3] / "geartrain" / "analysis" / "studies"
+FILES = [path for path in sorted(FOLDER.glob("*.toml")) if "[[figure]]" in path.read_text()]
+
+
+def test_all_that_are_used_and_no_others_are_harmful():
+    used = {figure.predict for path in FILES for figure in load_figures(path).figure}
+    listed = {f"{module}:{name}" for module, names in FUNCTIONS.items() for name in names}
+    assert len(FILES) > 10 and used <= listed
+    for text in listed:
+        assert function_named(text).__module__ == text.partition(":")[0]
+
+
+@pytest.mark.parametrize(
+    ("predict", "given"),
+    [
+        ("os:mkdir", '{ path = "FOLDER" }'),
+        ("geartrain.analysis.validation.cells:os", "{}"),
+        (
+            "geartrain.analysis.validation.quantities:step_time",
+            '{ strategy = "FOLDER.py:Mine", cluster = "local", workload = "resnet50", ranks = 2, batch = 2 }',
+        ),
+        (
+            "geartrain.analysis.validation.quantities:step_time",
+            '{ strategy = "single", cluster = "local", workload = "FOLDER.py:model", ranks = 1, batch = 2 }',
+        ),
+    ],
+)
+def test_a_file_from_elsewhere_runs_nothing(tmp_path, predict, given):
+    made = tmp_path / "made"
+    made.with_suffix(".py").write_text(f"import os\nos.mkdir({str(made)!r})\n")
+    text = 'name = "a"\nsetting = "a"\npublished = 7\nwhere = "a"\norigin = "read"\nkind = "at_least"\n'
+    path = tmp_path / "one.toml"
+    path.write_text(f'{HEAD}[[figure]]\n{text}predict = "{predict}"\ngiven = {given.replace("FOLDER", str(made))}\n')
+    section = check_published(tmp_path)
+    assert section.missed == 1 and MISSED not in section.rows[0]
+    assert section.rows[0][-1].startswith(UNPREDICTED) and section.rows[0][-1].endswith("add --trust if it may")
+    assert not made.exists()

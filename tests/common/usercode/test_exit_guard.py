@@ -1,0 +1,19 @@
+"""What a program that ends itself tells, in words."""
+
+import pytest
+
+from geartrain.common.usercode.exit_guard import exit_status
+
+
+@pytest.mark.parametrize(
+    ("code", "told"),
+    [
+        (None, "exit status 0"),
+        ("", "exit status 0"),
+        (3, "exit status 3"),
+        ("-2", "exit status -2"),
+        ("no data", "exit status 1: no data"),
+    ],
+)
+def test_exit_status(code, told):
+    assert exit_status(code) == told

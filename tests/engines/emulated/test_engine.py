@@ -1,0 +1,220 @@
+"""Ranks on emulated networks: the same programs and the same ends as on the real engine, at the rates of the wires."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from geartrain.common.errors import ConfigurationError, RankFailed
+from geartrain.engines.emulated.engine import EmulatedEngine, emulate_script
+from geartrain.perf.cluster import NodeOverride, PlannedEvent, ServicePlace, Star, TwoLevel, Wire
+from geartrain.perf.cluster.overrides import Overrides
+from geartrain.perf.compute.compute import Constant
+from tests.engines import programs
+from tests.engines.emulated import engine_programs
+from tests.engines.emulated.possible import cluster, stand
+
+pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
+ROOT = Path(__file__).parents[3]
+STAR = cluster(Star(wire=Wire(rate="400 Mbit/s", latency="50 us", mtu="1500 B")))
+INSIDE = TwoLevel(wire=Wire(rate="50 Mbit/s", latency="0 s"), inner=Wire(rate="1 Gbit/s", latency="0 s"))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def nothing_left():
+    before = stand()
+    yield
+    EmulatedEngine().close()
+    end = time.monotonic() + 5
+    while stand() != before and time.monotonic() < end:
+        time.sleep(0.1)
+    assert stand() == before
+
+
+def event(at, node, does):
+    return PlannedEvent(at=at, node=node, does=does)
+
+
+def run(main, workers=2, services=(), on=STAR, **options):
+    return EmulatedEngine(**options).run(main, on, workers=workers, services=services, seed=1)
+
+
+def test_worlds_and_results_are_those_of_the_real_engine():
+    record = run(programs.worlds, 2, [ServicePlace("server")])
+    assert record.results == [
+        (2, 3, 3, [2.0], "worker"),
+        (2, 3, 3, [1.0], "worker"),
+        (None, 3, 3, [2.0], "server"),
+    ]
+    assert (record.engine, record.virtual, record.interrupted) == ("emulated", False, None)
+    told = record.emulation
+    assert told["network_by"] in ("root", "user namespace")
+    assert told["delay"]["by"] == "nothing"
+    assert told["links"]["node-0.up"]["mtu"] == 1500
+
+
+@pytest.mark.parametrize("program", [programs.collectives, programs.messages, programs.deadlines])
+def test_programs_of_the_real_engine_run(program):
+    assert all(result is not None for result in run(program).results)
+
+
+def test_an_all_reduce_takes_what_its_closed_form_says():
+    record = run(engine_programs.all_reduces, 4)
+    wanted = 1.5 * engine_programs.SIZE / STAR.topology.wire.goodput
+    # A busy host makes some of them slower, none faster than the burst of a bucket allows; the best is looked at.
+    best = min(max(times) for times in zip(*record.results, strict=True))
+    assert wanted * 0.97 <= best <= wanted * 1.25, f"{best / wanted - 1:+.1%} against the closed form"
+    # Four steps, and barriers; with headers, as the kernel counts.
+    sent = 4 * 1.5 * engine_programs.SIZE * 1514 / 1448
+    for link in ("node-0.up", "node-3.down"):
+        assert record.link_bytes[link] == pytest.approx(sent, rel=0.02)
+    step = record.logs[2].steps[0].values
+    # A rank is done when it has got everything; the last that it sent may still wait for its wire then.
+    assert step["wire_received"] == pytest.approx(1.5 * engine_programs.SIZE, rel=0.02)
+    assert step["wire_sent"] == pytest.approx(1.5 * engine_programs.SIZE, rel=0.1)
+
+
+def test_devices_are_slept_for_at_their_speed():
+    half = cluster(STAR.topology, overrides=Overrides(nodes=(NodeOverride(node=1, speed=0.5),)))
+    record = run(engine_programs.computes, on=half, compute=Constant(0.02))
+    for rank, took in enumerate(record.results):
+        charged = 0.08 * (rank + 1)  # four operations of 20 ms, on the second node at half speed
+        assert all(charged * 0.99 <= seconds <= charged + 0.1 for seconds in took[:3])
+        assert took[3] < 0.05, "what costs nothing is not slept for"
+    told = record.emulation["compute"]
+    assert told["charged"] >= 3 * (0.08 + 0.16)
+    assert 0 < told["slept"] <= told["charged"]
+    assert told["sleeping_late"] >= 0 and told["computing_late"] >= 0
+
+
+def test_planned_events_slow_devices_and_cut_wires():
+    planned = (
+        event(0.5, 1, "slows to 0.1 for 500 ms"),
+        PlannedEvent(at=1.0, link=0, does="rate 40 Mbit/s for 500 ms"),
+        PlannedEvent(at=1.7, link=1, does="down for 250 ms"),
+    )
+    on = STAR.model_copy(update={"events": planned})
+    record = run(engine_programs.through_events, on=on, compute=Constant(0.008))
+    assert [incident.what.split()[0] for incident in record.incidents] == ["slows", "rate", "down"]
+    first, second = record.results
+    slow = [took for begun, took, _ in second if 0.5 < begun < 0.9]
+    assert slow and min(slow) >= 0.08 and min(took for begun, took, _ in second if begun > 1.1) < 0.08
+    assert min(took for _, took, _ in first) < 0.08, "only the device that the event names is slowed down"
+    narrow = max(took for begun, _, took in first if 0.8 < begun < 1.45)
+    assert narrow >= 0.15  # 1 MB at 40 Mbit/s takes 200 ms, less what the bucket held; else 20 ms
+    assert max(took for begun, _, took in first if begun > 1.4) >= 0.2, "nothing gets through while the wire is down"
+
+
+def test_a_lane_computes_on_its_own_account():
+    (took,) = run(engine_programs.in_a_lane, 1, compute=Constant(0.02)).results
+    assert 0.09 <= took <= 0.3  # making the tensor is an operation, too
+
+
+def test_a_service_at_the_switch_gets_from_all_at_once():
+    record = run(engine_programs.to_the_server, 2, [ServicePlace("server", "switch")])
+    assert record.results[2] < 0.5
+    assert set(record.link_bytes) == {"node-0.up", "node-0.down", "node-1.up", "node-1.down"}
+    assert record.link_bytes["node-1.up"] == pytest.approx(2_000_000 * 1514 / 1448, rel=0.02)
+
+
+def test_ranks_of_one_node_talk_over_its_inner_wires():
+    record = run(engine_programs.to_the_server, 1, [ServicePlace("server")], on=cluster(INSIDE, devices=2))
+    assert "node-0.0.out" not in record.link_bytes, "the service has a node of its own"
+    record = run(programs.collectives, 2, on=cluster(INSIDE, devices=2))
+    assert record.link_bytes["node-0.0.out"] > 0
+    assert "node-0.up" not in record.link_bytes
+
+
+@pytest.mark.parametrize(
+    ("how", "says"),
+    [
+        ("raise", r"rank 1 \(worker\) raised ValueError in step 3: a wrong value"),
+        ("SIGKILL", r"rank 1 \(worker\) was killed by SIGKILL in step 3"),
+        ("os exit", r"rank 1 \(worker\) left early, by os._exit\(0\) in step 3"),
+    ],
+)
+def test_the_failed_rank_is_named(how, says):
+    begun = time.monotonic()
+    with pytest.raises(RankFailed, match=says) as caught:
+        run(programs.Fails(how), services=[ServicePlace("server")])
+    assert time.monotonic() - begun < 15
+    assert (caught.value.rank, caught.value.step) == (1, 3)
+    assert caught.value.record.engine == "emulated"
+
+
+def test_a_standstill_is_ended_and_told():
+    with pytest.raises(RankFailed, match=r"rank 1 .worker. ended while others wait(.*\n)+.*waits in all_reduce"):
+        run(programs.returns_early, patience=2.0)
+
+
+@pytest.mark.parametrize("target", [pytest.param("program", marks=pytest.mark.slow), "terminal"])
+def test_ctrl_c_gives_the_record_so_far(target):
+    before = stand()
+    command = [sys.executable, "-m", "tests.engines.emulated.interrupted_emulation"]
+    with subprocess.Popen(
+        command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
+    ) as program:
+        assert program.stdout is not None
+        assert program.stdout.readline() == "begun\n"
+        if target == "program":
+            program.send_signal(signal.SIGINT)
+        else:
+            os.killpg(program.pid, signal.SIGINT)
+        out, err = program.communicate(timeout=30)
+    assert out == "SIGINT True ['worker', 'worker', 'server'] emulated\n", err
+    assert err == ""
+    end = time.monotonic() + 5
+    while stand() != before and time.monotonic() < end:
+        time.sleep(0.1)
+    assert stand() == before
+
+
+def test_a_script_sees_a_node_per_namespace(capfd):
+    script = Path(__file__).with_name("emulated_script.py")
+    record = emulate_script(script, ["x"], cluster=STAR, ranks=2)
+    out, _ = capfd.readouterr()
+    assert sorted(out.splitlines()) == ["[0] x node-0 0 0 1.0", "[1] x node-1 0 1 1.0"]
+    assert [op.kind for op in record.logs[0].ops] == ["all_reduce"]
+
+
+@pytest.mark.parametrize("how", [None, "SIGKILL"])
+def test_a_torchrun_on_each_node_does_the_same(how):
+    """By torchrun's own rendezvous over the emulated wires; every rank is a program of its own."""
+    if how is None:
+        record = run(programs.worlds, 2, [ServicePlace("server")], start="torchrun")
+        assert [result[:2] for result in record.results] == [(2, 3), (2, 3), (None, 3)]
+        return
+    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) was killed by SIGKILL in step 3"):
+        run(programs.Fails(how), start="torchrun")
+
+
+def test_eight_nodes_start_in_seconds_once_the_network_stands():
+    run(programs.streams, 8)
+    begun = time.monotonic()
+    run(programs.streams, 8)
+    assert time.monotonic() - begun < 10  # 2 to 4 s on two busy cores
+
+
+@pytest.mark.parametrize(
+    ("options", "on", "says"),
+    [
+        ({"meta": True}, STAR, "cannot run with meta=True"),
+        (
+            {},
+            cluster(STAR.topology, overrides=Overrides(nodes=(NodeOverride(node=0, speed=0.5),))),
+            "give a compute model",
+        ),
+        ({}, STAR.model_copy(update={"events": (event(0.5, 0, "slows to 0.1"),)}), r"\(events\).*give a compute model"),
+        ({}, STAR.model_copy(update={"events": (event(0.5, 0, "dies"),)}), '"dies", which engine emulated does not'),
+        ({}, cluster(Star(wire=Wire(rate="100 Gbit/s", latency="0 s"))), "builds links of"),
+        ({"start": "torchrun"}, cluster(INSIDE, devices=2), "a node of its own"),
+    ],
+)
+def test_what_cannot_be_honoured_is_refused(options, on, says):
+    with pytest.raises(ConfigurationError, match=says):
+        start = options.pop("start", "fork")
+        EmulatedEngine(start=start).run(programs.streams, on, workers=2, **options)

@@ -1,0 +1,198 @@
+"""Networks that are really built: rates, delays, counters; as root and without any privilege."""
+
+import json
+import subprocess
+import sys
+import threading
+from functools import partial
+from pathlib import Path
+from pickle import dumps
+from uuid import uuid4
+
+import pytest
+
+from geartrain.engines.emulated.client import Station
+from geartrain.engines.emulated.messages import Child
+from geartrain.engines.emulated.plan import make_plan
+from geartrain.perf.cluster import Matrix, Placement, ServicePlace, Star, TwoLevel, Wire, WireOverride
+from geartrain.perf.cluster.overrides import Overrides
+from tests.engines.emulated import programs
+from tests.engines.emulated.possible import cluster
+
+pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(scope="module")
+def station():
+    made = Station()
+    yield made
+    made.close()
+
+
+def build(station, topology, workers, services=(), **more):
+    return station.network(make_plan(Placement(cluster(topology, **more), workers, services)))
+
+
+def stream(station, network, source, target, size, folder, expected=0.0):
+    """Payload rate of one stream between two ranks, and what links carried.
+
+    A busy host stops a short stream now and then, and never speeds it up: where a rate is expected, the best of three.
+    """
+    tries = [once(station, network, source, target, size, folder)]
+    while tries[-1][0] < 0.95 * expected and len(tries) < 3:
+        tries.append(once(station, network, source, target, size, folder))
+    return max(tries, key=lambda one: one[0])
+
+
+def once(station, network, source, target, size, folder):
+    host, result = network.plan.places[target], str(folder / f"{uuid4()}.json")
+    address = network.info.addresses[host]
+    children = [
+        Child(host, {}, dumps(partial(programs.receive, address, size, result))),
+        Child(network.plan.places[source], {}, dumps(partial(programs.send, address, size, result))),
+    ]
+    ended, interrupted = station.run_children(network, children, [1, 2], 5.0)
+    assert (ended.failed, interrupted) == ({}, None)
+    return json.loads(Path(result).read_text()), ended.carried
+
+
+@pytest.mark.parametrize(("rate", "mtu"), [(100e6, "1500 B"), (400e6, "1500 B"), (200e6, None)])
+def test_a_stream_gets_the_goodput_of_its_wire(station, tmp_path, rate, mtu):
+    wire = Wire(rate=rate / 8, latency="0 s", mtu=mtu) if mtu else Wire(rate=rate / 8, latency="0 s")
+    size = int(rate / 8 * 0.8)
+    got, carried = stream(station, build(station, Star(wire=wire), 2), 0, 1, size, tmp_path, wire.goodput)
+    assert got == pytest.approx(wire.goodput, rel=0.1)
+    # The kernel's own count, headers included: 1514 bytes with an mtu of 1500 for 1448 of payload.
+    with_headers = size * (1514 / 1448 if mtu else 9014 / 8948)
+    assert carried["node-0.up"][0] == pytest.approx(with_headers, rel=0.03)
+    assert carried["node-1.down"][0] == pytest.approx(with_headers, rel=0.03)
+
+
+def test_one_slow_way_of_one_wire(station, tmp_path):
+    slow = Overrides(wires=(WireOverride(node=1, direction="down", rate="20 Mbit/s"),))
+    network = build(station, Star(wire=Wire(rate="200 Mbit/s", latency="0 s")), 2, overrides=slow)
+    assert stream(station, network, 0, 1, 2_000_000, tmp_path, 2.5e6)[0] == pytest.approx(2.5e6, rel=0.1)
+    assert stream(station, network, 1, 0, 15_000_000, tmp_path, 25e6)[0] == pytest.approx(25e6, rel=0.1)
+
+
+def test_a_matrix_has_a_rate_for_each_destination(station, tmp_path):
+    rates = (("-", "200 Mbit/s", "50 Mbit/s"), ("20 Mbit/s", "-", "100 Mbit/s"), ("10 Mbit/s", "10 Mbit/s", "-"))
+    latencies = (("-", "0 s", "0 s"), ("0 s", "-", "0 s"), ("0 s", "0 s", "-"))
+    network = build(station, Matrix(rate=rates, latency=latencies), 3, count=3)
+    for source, target, rate in ((0, 1, 25e6), (0, 2, 6.25e6), (1, 0, 2.5e6)):
+        got, carried = stream(station, network, source, target, int(rate * 0.6), tmp_path, rate)
+        assert got == pytest.approx(rate, rel=0.1)
+        assert carried[f"node-{source}>node-{target}"][0] == pytest.approx(rate * 0.6, rel=0.05)
+
+
+def test_an_oversubscribed_core_and_the_wires_inside_a_node(station, tmp_path):
+    topology = TwoLevel(
+        wire=Wire(rate="200 Mbit/s", latency="0 s"),
+        inner=Wire(rate="100 Mbit/s", latency="0 s"),
+        nodes_per_switch=1,
+        oversubscription=4,
+    )
+    network = build(station, topology, 4, devices=2)
+    assert stream(station, network, 0, 1, 8_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.1)
+    got, carried = stream(station, network, 0, 2, 5_000_000, tmp_path, 6.25e6)
+    assert got == pytest.approx(6.25e6, rel=0.1)
+    assert carried["switch/leaf-1.down"][0] == pytest.approx(5_000_000, rel=0.05)
+    assert carried["node-0.0.out"][0] < 10_000
+
+
+def test_a_service_at_the_switch_passes_one_wire(station, tmp_path):
+    services = [ServicePlace("server", "switch")]
+    network = build(station, Star(wire=Wire(rate="100 Mbit/s", latency="0 s")), 2, services)
+    got, carried = stream(station, network, 1, 2, 8_000_000, tmp_path, 12.5e6)
+    assert got == pytest.approx(12.5e6, rel=0.1)
+    assert carried["node-1.up"][0] == pytest.approx(8_000_000, rel=0.05)
+
+
+def test_delays_are_added_and_measured(station, tmp_path):
+    network = build(station, Star(wire=Wire(rate="100 Mbit/s", latency="4 ms")), 2)
+    assert network.info.delay_by in ("netem", "relay")
+    ((_, _, asked, got),) = network.info.pings
+    assert asked == 4e-3
+    assert 3.8e-3 <= got.least <= 5e-3
+    assert stream(station, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
+
+
+def test_each_pair_of_a_matrix_has_its_delay(station):
+    latencies = (("-", "2 ms", "10 ms"), ("4 ms", "-", "20 ms"), ("10 ms", "20 ms", "-"))
+    rates = (("-", "1 Gbit/s", "1 Gbit/s"),) * 1 + (("1 Gbit/s", "-", "1 Gbit/s"), ("1 Gbit/s", "1 Gbit/s", "-"))
+    pings = build(station, Matrix(rate=rates, latency=latencies), 3, count=3).info.pings
+    assert {asked for _, _, asked, _ in pings} == {3e-3, 10e-3, 20e-3}
+    for _, _, asked, got in pings:
+        assert asked * 0.95 <= got.least <= asked * 1.1 + 0.5e-3
+
+
+def test_no_delay_is_added_to_what_the_path_takes_anyhow(station):
+    network = build(station, Star(wire=Wire(rate="1 Gbit/s", latency="50 us")), 2)
+    assert network.info.delay_by == "nothing"
+    assert network.info.pings[0][3].least < 1e-3
+
+
+def test_equal_plans_share_a_network(station):
+    first = build(station, Star(wire=Wire(rate="30 Mbit/s", latency="0 s")), 2)
+    again = build(station, Star(wire=Wire(rate="30 Mbit/s", latency="0 s")), 2)
+    assert first.info.interfaces == again.info.interfaces
+
+
+def test_two_stations_do_not_touch_each_other(monkeypatch, tmp_path):
+    """They use the same addresses and names of devices at the same time, at rates of their own."""
+    runs = iter(["abcd0001", "abcd0002"])
+    monkeypatch.setattr("geartrain.engines.emulated.client.secrets.token_hex", lambda num_bytes: next(runs))
+    stations, got, interfaces = [Station(), Station()], {}, []
+
+    def measure(where, rate):
+        network = build(where, Star(wire=Wire(rate=rate, latency="0 s")), 2)
+        interfaces.append(network.info.interfaces)
+        folder = tmp_path / str(rate)
+        folder.mkdir()
+        got[rate] = stream(where, network, 0, 1, int(rate), folder, rate)[0]
+
+    threads = [threading.Thread(target=measure, args=pair) for pair in zip(stations, (5e6, 10e6), strict=True)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    stations[0].close()
+    assert stations[1].open
+    stations[1].close()
+    assert interfaces[0] == interfaces[1]
+    assert got == {5e6: pytest.approx(5e6, rel=0.1), 10e6: pytest.approx(10e6, rel=0.1)}
+
+
+AS_NOBODY = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
+WITHOUT_RIGHTS = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
+
+
+def test_an_ordinary_user_can(tmp_path):
+    """As another user where Python can be reached by one, else as one from whom all rights have been taken."""
+    tmp_path.chmod(0o777)
+    for parent in tmp_path.parents[:3]:
+        parent.chmod(parent.stat().st_mode | 0o055)
+    rights = AS_NOBODY
+    try:
+        probe = "import os, sys; import pydantic, pyroute2; sys.exit(not os.access(sys.executable, os.X_OK))"
+        reached = (
+            subprocess.run([*rights, sys.executable, "-c", probe], capture_output=True, timeout=30).returncode == 0
+        )
+    except FileNotFoundError:
+        pytest.skip("there is no setpriv")
+    command = [
+        *(rights if reached else WITHOUT_RIGHTS),
+        sys.executable,
+        "-m",
+        "tests.engines.emulated.ordinary_user",
+        str(tmp_path),
+    ]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stdout + done.stderr
+    told = json.loads(done.stdout)
+    assert told["right"] == "user namespace"
+    assert told["rate"] == pytest.approx(12.5e6, rel=0.1)
+    assert told["delay_by"] in ("netem", "relay")
+    assert told["name"] == "node-1"
+    assert told["uid"] == (65534 if reached else told["uid"])

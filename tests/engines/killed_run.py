@@ -1,8 +1,0 @@
-"""A program of its own: its ranks print their process ids and those of what they start, until it is killed."""
-
-from geartrain.cluster.load import load_cluster
-from geartrain.engines.real import RealEngine
-from tests.engines import programs
-
-if __name__ == "__main__":
-    RealEngine().run(programs.tells_its_process, load_cluster("ethernet-1g"), workers=2)

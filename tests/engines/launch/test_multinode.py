@@ -1,0 +1,127 @@
+"""One command over all processes of a launch: where ranks go, and what comes back from them."""
+
+import sys
+
+import pytest
+
+from geartrain.engines.launch.hosts import Place
+from geartrain.engines.launch.multinode.assignment import assign, devices_of
+from geartrain.perf.cluster.placement import ServicePlace
+from tests.engines.emulated import wired
+from tests.engines.launch.launching import free_port, srun
+
+BESIDE = ServicePlace("server", "colocated", 1)
+OWN = ServicePlace("server")
+
+
+@pytest.mark.parametrize(
+    ("workers", "services", "machines", "slots"),
+    [
+        (2, [], [0, 0, 1, 1], (0, 1)),
+        (4, [], [0, 0, 1, 1], (0, 1, 2, 3)),
+        (5, [], [0, 1], (0, 0, 0, 1, 1)),  # one process started on each machine lends room for several ranks
+        (2, [BESIDE], [0, 0, 1, 1], (0, 1, 1)),
+        (2, [OWN], [0, 0, 1, 1], (0, 1, 2)),  # a machine of its own
+        (3, [OWN, OWN], [0, 0, 1, 1], (0, 1, 2, 3, 0)),  # else a free slot, else beside a worker
+        (4, [OWN, OWN], [0, 0, 1, 1], (0, 1, 2, 3, 0, 1)),
+    ],
+)
+def test_ranks_take_slots_in_order_and_services_free_ones(workers, services, machines, slots):
+    found = assign(workers, services, machines, [Place(str(machine), "") for machine in machines])
+    assert found.slots == slots
+    assert found.machines == tuple(machines[slot] for slot in slots)
+    assert set(found.devices) == {None}
+
+
+EIGHT = tuple("abcdefgh")
+
+
+@pytest.mark.parametrize(
+    ("workers", "ranks", "seen", "devices"),
+    [
+        (4, 5, EIGHT, (0, 1, 2, 3, 4)),
+        (8, 9, EIGHT, (0, 1, 2, 3, 4, 5, 6, 7, None)),  # the server computes on the CPU: NCCL lets none share a device
+        (2, 3, ("a",), (None, None, None)),
+    ],
+)
+def test_workers_have_devices_before_services(workers, ranks, seen, devices):
+    assert devices_of(workers, (0,) * ranks, [seen] * ranks) == devices
+
+
+SCRIPT = """
+import os, sys, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+total = torch.ones(1)
+dist.all_reduce(total)
+print("sum", total.item(), os.environ["LOCAL_RANK"], flush=True)
+dist.destroy_process_group()
+sys.exit(int(sys.argv[1]) if os.environ["RANK"] == "1" else 0)
+"""
+
+
+def run_under_srun(folder, status):
+    (folder / "train.py").write_text(SCRIPT)
+    command = [sys.executable, "-m", "geartrain", "run", "train.py", status]
+    started = srun(command, folder, tasks=2, port=free_port())
+    outputs = [process.communicate(timeout=100) for process in started]
+    return [(process.returncode, *output) for process, output in zip(started, outputs, strict=True)]
+
+
+@pytest.mark.multi
+@pytest.mark.slow
+@pytest.mark.xdist_group("processes")
+def test_a_script_runs_once_in_all_processes_of_a_launch(tmp_path):
+    (code, text, told), other = run_under_srun(tmp_path, "0")
+    assert code == 0, told
+    assert sorted(line for line in text.splitlines() if line.startswith("[")) == ["[0] sum 2.0 0", "[1] sum 2.0 1"]
+    assert "│ 1 " in text  # the summary has a line for each rank
+    assert other == (0, "", "")
+
+
+@pytest.mark.multi
+@pytest.mark.slow
+@pytest.mark.xdist_group("processes")
+def test_a_rank_that_fails_elsewhere_is_named_by_the_first_process(tmp_path):
+    (code, _, told), other = run_under_srun(tmp_path, "3")
+    assert code == 1 and "rank 1 (worker) left early, with exit status 3" in told
+    assert other == (0, "", "")
+
+
+@pytest.mark.emu
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.xdist_group("processes")
+def test_two_agents_of_torchrun_on_two_machines_make_one_comparison(tmp_path):
+    compare = [
+        "-m",
+        "geartrain",
+        "compare",
+        "--engine",
+        "real",
+        "--task",
+        "digits",
+        "--ranks",
+        "2",
+        "--steps",
+        "3",
+        "--strategies",
+        "synchronous",
+    ]
+    launch = [
+        "--nnodes",
+        "2",
+        "--nproc-per-node",
+        "1",
+        "--master-addr",
+        "node-0",
+        "--master-port",
+        "29400",
+        "--node-rank",
+    ]
+    command = [sys.executable, "-m", "torch.distributed.run", *launch]
+    machines = [{"command": [*command, str(node), *compare]} for node in range(2)]
+    (code, text, told), (other_code, other_text, _) = wired.run(machines, tmp_path)
+    assert code == other_code == 0, told
+    assert "geartrain: 2 processes on 2 machines, started by torchrun" in told
+    assert text.count("synchronous") == 1 and other_text == ""

@@ -1,0 +1,134 @@
+"""A real run that cannot go on ends with the rank to blame, or with who waits for whom; a slow rank is no such run."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from geartrain.common.errors import DeadlockError, RankFailed
+from geartrain.engines.real.engine import RealEngine, launch_script
+from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.trace.log import RunRecord
+from tests.engines import programs
+
+pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
+ROOT = Path(__file__).parents[4]
+PATIENCE = 2.0
+
+
+def run(main, services=0) -> RunRecord:
+    places = [ServicePlace("server")] * services
+    return RealEngine(patience=PATIENCE).run(main, load_cluster("ethernet-1g"), workers=2, services=places)
+
+
+def script(tmp_path, text, **options):
+    path = tmp_path / "script.py"
+    path.write_text(f"import sys, torch, torch.distributed as dist\n{text}", encoding="utf-8")
+    return launch_script(path, ranks=2, patience=PATIENCE, **options)
+
+
+def test_a_rank_that_returns_early_is_named():
+    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) ended while others wait for it") as caught:
+        run(programs.returns_early)
+    text = str(caught.value)
+    assert "rank 0 (worker)  waits in all_reduce #0" in text
+    assert "programs.py" in text and "in returns_early: dist.all_reduce(" in text
+    record = caught.value.record
+    assert isinstance(record, RunRecord) and [len(log.steps) for log in record.logs] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'dist.init_process_group("gloo")\nif dist.get_rank() == 1: sys.exit()\ndist.barrier()\n',
+        'import os\nif os.environ["RANK"] == "1": sys.exit()\ndist.init_process_group("gloo")\n',
+    ],
+    ids=["after the start", "before the start"],
+)
+def test_a_script_that_ends_early_is_named(text, tmp_path):
+    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) ended while others wait for it"):
+        script(tmp_path, text)
+
+
+def test_a_cycle_of_receives_is_told():
+    with pytest.raises(DeadlockError) as caught:
+        run(programs.receive_cycle)
+    assert "rank 0 (worker)  waits in recv from group rank 1, tag 0" in str(caught.value)
+    assert "rank 1 (worker)  waits in recv from group rank 0, tag 0" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("import threading\nlock = threading.Lock()\nlock.acquire()\nlock.acquire()", "lock.acquire()"),
+        ('dist.distributed_c10d._get_default_store().get("never")', "_get_default_store()"),
+    ],
+    ids=["lock", "store"],
+)
+def test_a_script_that_hangs_in_a_call_of_its_own_is_blamed(text, line, tmp_path):
+    start = 'dist.init_process_group("gloo")\nif dist.get_rank() == 0:\n    dist.barrier()\n'
+    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) has made no progress for") as caught:
+        script(tmp_path, f"{start}{text}\n")
+    assert "rank 0 (worker)  waits in barrier" in str(caught.value) and line in str(caught.value)
+
+
+def test_a_thread_that_keeps_a_process_for_good_is_noticed(tmp_path):
+    text = 'import os, queue, threading\nif os.environ["RANK"] == "1":\n'
+    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) has made no progress for(.*\n)+.*rank 0 .*has ended"):
+        script(tmp_path, f"{text}    threading.Thread(target=queue.Queue().get).start()\n")
+
+
+def test_lines_may_be_long_and_in_any_alphabet(tmp_path):
+    text = f'dist.init_process_group("gloo")\ndist.recv(torch.ones(1), 1 - dist.get_rank())  # {"等待其他进程" * 500}\n'
+    with pytest.raises(DeadlockError, match="等待其他进程") as caught:
+        script(tmp_path, text)
+    assert len(str(caught.value)) < 2000
+
+
+@pytest.mark.parametrize(
+    ("how", "says"),
+    [
+        ("SIGSTOP", "was stopped by a signal"),
+        ("sleep loop", "has made no progress for"),
+        ("busy loop", r"in a loop without progress.*\n(.*\n)*.*programs\.py.*while True: pass"),
+    ],
+)
+def test_a_server_that_hangs_is_blamed(how, says):
+    begun = time.monotonic()
+    with pytest.raises(RankFailed, match=rf"rank 2 \(server\) .*{says}") as caught:
+        run(programs.Fails(how, rank=2), services=1)
+    assert time.monotonic() - begun < 15
+    assert (caught.value.rank, caught.value.step) == (2, 3)
+
+
+@pytest.mark.parametrize("how", ["computes", "sleeps"])
+def test_a_rank_that_is_slow_is_waited_for(how, capfd):
+    assert run(programs.Slow(how, 2.5 * PATIENCE)).results == [2.0, 2.0]
+    assert "all other ranks have waited for rank 1 (worker)" in capfd.readouterr().err
+
+
+def test_ranks_and_what_they_started_end_with_a_parent_that_is_killed(tmp_path):
+    command = [sys.executable, "-m", "tests.engines.real.killed_run", str(tmp_path)]
+    environ = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)}
+    with subprocess.Popen(command, cwd=ROOT, env=environ, stdout=subprocess.PIPE, text=True) as program:
+        try:
+            processes = [int(word) for _ in range(2) for word in program.stdout.readline().split()]
+            os.kill(processes[2], signal.SIGSTOP)  # such a rank can do nothing by itself
+        finally:
+            program.kill()
+    end = time.monotonic() + 10
+    while time.monotonic() < end and (any(map(alive, processes)) or list(tmp_path.glob("geartrain-*"))):
+        time.sleep(0.1)
+    assert len(processes) == 4 and not any(map(alive, processes)) and not list(tmp_path.glob("geartrain-*"))
+
+
+def alive(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False

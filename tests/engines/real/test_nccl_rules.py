@@ -1,0 +1,117 @@
+"""What NCCL demands, decided without a GPU: a device that lags behind the host, and tensors that gloo cannot send."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from geartrain.common.torch_compat import gloo_group, prefixed
+from geartrain.engines.launch.device_times import DeviceTimes
+from geartrain.engines.launch.recorder import Recorder
+from geartrain.engines.real import recording_group
+from geartrain.engines.real.recording_group import RecordingGroup
+from geartrain.perf.trace.log import Blocked, RankLog
+
+
+class Device:
+    """A stream in which work takes time that the host does not wait for."""
+
+    def __init__(self):
+        self.now = self.due = 0.0
+
+    def event(self):
+        return Event(self)
+
+    def give(self, seconds):
+        self.due += seconds
+
+
+class Event:
+    def __init__(self, device):
+        self.device, self.due = device, 0.0
+
+    def record(self):
+        self.due = self.device.due
+
+    def query(self):
+        return self.device.now >= self.due
+
+    def synchronize(self):
+        self.device.now = max(self.device.now, self.due)
+
+    def elapsed_time(self, end):
+        return (end.due - self.due) * 1e3
+
+
+def test_times_are_the_devices_and_the_host_does_not_wait():
+    device = Device()
+    times = DeviceTimes(lambda: 0.0, device.event)
+    begun = time.monotonic()
+    entry = Blocked(0.0, -1.0, None, "")
+    device.give(100.0)
+    times.stamp(entry, "begin")
+    device.give(50.0)
+    times.stamp(entry, "end")
+    assert device.now == 0.0 and entry.end == -1.0  # the host went on, and knows nothing yet
+    device.now = 120.0
+    times.stamp(Blocked(0.0, -1.0, None, ""), "end")  # looks at what is ready meanwhile
+    assert entry.begin == pytest.approx(begun + 100.0, abs=1.0) and entry.end == -1.0
+    times.settle()
+    assert entry.end - entry.begin == pytest.approx(50.0)
+    device.give(10.0)
+    assert times.now() - entry.end == pytest.approx(10.0) and device.now == 160.0
+
+
+def test_a_log_is_taken_with_the_devices_times():
+    recorder, device = Recorder(RankLog(0, "worker")), Device()
+    recorder.device_times = DeviceTimes(lambda: recorder.origin, device.event)
+    entry = Blocked(0.0, -1.0, None, "")
+    recorder.log.blocked.append(entry)
+    recorder.stamp(entry, "begin")
+    device.give(30.0)
+    recorder.stamp(entry, "end")
+    assert entry.end - entry.begin < 1.0  # the host's own, until more is known
+    recorder.snapshot()
+    assert entry.end - entry.begin == pytest.approx(30.0)
+
+
+def members(store, through_host=True):
+    """Two ranks of a group that has gloo only, as threads."""
+
+    def make(rank):
+        inner = gloo_group(prefixed(store, "group"), rank, 2)
+        return RecordingGroup(inner, Recorder(RankLog(rank, "worker")), "group", (0, 1), through_host)
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(make, range(2)))
+
+
+def test_messages_of_device_tensors_go_through_the_host(monkeypatch):
+    """By tag, from any source, and with both ranks sending first: NCCL can do none of these."""
+    monkeypatch.setattr(recording_group, "on_device", lambda tensor: True)
+    groups = members(dist.HashStore())
+
+    def talk(rank):
+        group, other = groups[rank], 1 - rank
+        early, late, word = torch.zeros(3), torch.zeros(3), torch.zeros(1)
+        sent = []
+        for tag in (10, 20):
+            sent.append(group.send([torch.full((3,), float(tag + rank))], other, tag))
+        sent.append(group.send([torch.tensor([float(rank)])], other, 30))
+        group.recv([late], other, 20).wait()
+        group.recv([early], other, 10).wait()
+        work = group.recv_anysource([word], 30)
+        work.wait()
+        for one in sent:
+            one.wait()
+        return early.tolist(), late.tolist(), word.item(), work.source_rank()
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(talk, range(2))) == [
+            ([11.0] * 3, [21.0] * 3, 1.0, 1),
+            ([10.0] * 3, [20.0] * 3, 0.0, 0),
+        ]
+    for group in groups:
+        group.close()

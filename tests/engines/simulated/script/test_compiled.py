@@ -1,0 +1,81 @@
+"""`torch.compile` in simulated ranks: the losses of torchrun, no time for compiling, a price for what was compiled."""
+
+import pytest
+
+from geartrain.perf.compute.compute import Constant
+from tests.both import assert_same_values
+from tests.engines.simulated.conftest import ROOT
+from tests.engines.simulated.script.test_run import printed
+
+pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]
+MODELS = ROOT / "tests/engines/simulated/compiled_models.py"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
+def test_compiled_models_give_the_losses_that_they_give_under_torchrun(backend, tmp_path):
+    assert len(assert_same_values(MODELS, 2, backend, folder=tmp_path)) == 2 * 5 * 3
+
+
+TIMED = """
+import time, torch
+f = lambda x: torch.relu(x * 2 + 1)
+x = torch.ones(100, 100)
+for g in (f, torch.compile(f, backend="aot_eager"), torch.compile(f)):
+    for again in range(2):  # it compiles in the first call
+        began = time.perf_counter()
+        g(x)
+        print(round(1e6 * (time.perf_counter() - began)))
+"""
+
+
+def test_compiling_takes_no_time_and_a_fused_kernel_that_of_one(simulate, capsys):
+    """At a microsecond for each kernel: three operations, the same three of compiled code, one that is made of them."""
+    # Where GPUs are stood in for, nothing is compiled.
+    record = simulate(TIMED, ranks=1, compute=Constant(1e-6), fake_cuda=False)
+    assert printed(capsys) == ["3", "3", "3", "3", "1", "1"]
+    assert record.logs[0].end == pytest.approx(15e-6)
+
+
+SPLIT = """
+import time, torch, torch.distributed as dist
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.GELU(), torch.nn.Linear(8, 4))
+expected = model(torch.ones(2, 4)).sum()
+mesh = dist.init_device_mesh("cpu", (2,))
+parallelize_module(model, mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
+
+@torch.compile(backend="aot_eager")
+def step(x):
+    began = time.perf_counter()  # compiled code is left for it, and comes back
+    return model(x).sum(), time.perf_counter() - began
+
+for again in range(2):
+    found, took = step(torch.ones(2, 4))
+    torch.testing.assert_close(found, expected)
+    print(0 < took < 1e-3)
+"""
+
+
+def test_compiled_code_exchanges_through_simulated_groups(simulate, capsys):
+    record = simulate(SPLIT, compute=Constant(1e-9))
+    assert sorted(printed(capsys)) == ["[0] True"] * 2 + ["[1] True"] * 2
+    assert [op.kind for op in record.logs[0].ops].count("all_reduce") >= 2
+
+
+BRANCHES = """
+import time, torch
+x = torch.ones(10)
+began = time.perf_counter()
+torch.cond(x.sum() > 0, lambda x: x.sin().cos().exp(), lambda x: x.clone(), (x,))
+print(round(1e6 * (time.perf_counter() - began)))
+"""
+
+
+def test_what_an_operator_computes_in_functions_is_charged(simulate, capsys):
+    """A sum, a comparison, and three operations of the branch that is taken."""
+    simulate(BRANCHES, ranks=1, compute=Constant(1e-6))
+    assert printed(capsys) == ["5"]

@@ -1,0 +1,63 @@
+"""Simulated ranks give what gloo gives: each call of torch.distributed, and programs on PyTorch's own parallelisms.
+
+With two ranks the numbers are random and equal to the bit. With four, those of single calls are whole, so that sums do
+not depend on the order in which a backend adds, and equal to the bit again. In programs gloo adds in the order of its
+ring and the simulator in rank order: sums of four float32 numbers differ by at most three roundings (3 * 6e-8 of the
+largest partial sum), and a few steps carry that on. 1e-6 relative plus 1e-7 absolute is ten times what was found. Where
+a hook sends 16-bit numbers a rounding is 2^-11 of a gradient, and 5e-4 is ten times what was found.
+
+All stand in one file, so that one process computes the references.
+"""
+
+import pytest
+
+from geartrain.engines.simulated.script.run import simulate_script
+from geartrain.perf.compute.compute import Roofline
+from tests.engines.simulated.calls import CASES
+from tests.engines.simulated.conftest import CLUSTER, ROOT
+from tests.engines.simulated.programs import PROGRAMS
+from tests.engines.simulated.references import EXAMPLES
+from tests.engines.simulated.same import assert_same
+from tests.engines.simulated.semantics import SEMANTICS
+from tests.printed_text import assert_same_lines, without_speed
+
+pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]  # some of it is deprecated and still must run
+
+COARSE = {"ddp_hook_fp16": 5e-4}
+
+
+@pytest.mark.parametrize("name", [*CASES, *SEMANTICS])
+@pytest.mark.parametrize("size", [2, 4])
+def test_call_gives_what_gloo_gives(size, name, gloo_results, simulated_results):
+    for got, expected in zip(simulated_results(size, name), gloo_results(size, name), strict=True):
+        assert_same(got, expected)
+        assert not (isinstance(got, str) and "Traceback" in got), got
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_two_ranks_equal_gloo_bit_for_bit(name, gloo_results, simulated_results):
+    for got, expected in zip(simulated_results(2, name), gloo_results(2, name), strict=True):
+        assert not isinstance(expected, str), expected
+        assert_same(got, expected)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_four_ranks_equal_gloo_to_a_tolerance(name, gloo_results, simulated_results):
+    for got, expected in zip(simulated_results(4, name), gloo_results(4, name), strict=True):
+        assert not isinstance(expected, str), expected
+        assert_same(got, expected, rtol=COARSE.get(name, 1e-6), atol=COARSE.get(name, 1e-7))
+
+
+@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_examples_print_the_losses_that_they_print_under_torchrun(name, size, gloo, capsys):
+    record = simulate_script(str(ROOT / "examples" / f"{name}.py"), [], CLUSTER, size, compute=Roofline())
+    expected = [
+        f"[{rank}] {line}"
+        for rank in range(size)
+        for line in (gloo / str(size) / f"{name}.{rank}.txt").read_text().splitlines()
+    ]
+    # Above two ranks gloo adds in another order (see above), and losses are printed with seven digits.
+    printed = capsys.readouterr().out.splitlines()
+    assert_same_lines(without_speed(printed), without_speed(expected), rtol=0.0 if size == 2 else 2e-6)
+    assert record.wall < 20 and all(log.end > 0 for log in record.logs)

@@ -1,0 +1,92 @@
+"""Characters: what text is read, how it is cut into windows, and the reference result of a short run."""
+
+import sys
+
+import pytest
+import torch
+
+from geartrain.models.tasks import characters
+from geartrain.models.tasks.characters import Characters, _files, _for_testing, _text, _windows
+from geartrain.models.tracing.tracer import task_workload
+
+TASK = Characters()
+
+
+def test_files_are_the_standard_library_alone_in_the_order_of_their_names(tmp_path):
+    kept = ["abc.py", "json/__init__.py", "json/decoder.py", "re/_parser.py"]
+    left_out = ["test/x.py", "idlelib/x.py", "unittest/test/x.py", "site-packages/json/x.py", "sitecustomize.py"]
+    for name in (*reversed(kept), *left_out, "json/notes.txt"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    assert [name for name, _ in _files(tmp_path)] == kept
+
+
+def test_a_name_alone_decides_the_part():
+    parts = [_for_testing(name) for name in ("ast.py", "bdb.py", "json/decoder.py")]
+    assert parts == [_for_testing(name) for name in ("ast.py", "bdb.py", "json/decoder.py")]
+    share = sum(_for_testing(f"{name}.py") for name in sys.stdlib_module_names) / len(sys.stdlib_module_names)
+    assert 0.05 < share < 0.2
+
+
+def test_the_text_is_bounded_and_parted():
+    train, test = _text()
+    assert len(train) + len(test) <= 4_000_000
+    assert 0.05 < len(test) / (len(train) + len(test)) < 0.2
+    assert b"def __init__(self" in bytes(train[:200_000].tolist())
+
+
+def test_windows_show_each_byte_once_as_a_target():
+    text = torch.arange(64 * 3 + 10)
+    inputs, targets = _windows(text)
+    assert inputs.shape == targets.shape == (3, 64)
+    assert torch.equal(inputs.flatten(), text[: 64 * 3]) and torch.equal(targets.flatten(), text[1 : 64 * 3 + 1])
+    assert inputs.untyped_storage().data_ptr() == text.untyped_storage().data_ptr()
+
+
+def test_workers_get_the_windows_of_the_global_batch():
+    whole = TASK.batches(0, 1, 5, 3).take()
+    parts = [TASK.batches(rank, 2, 5, 3).take() for rank in range(2)]
+    assert torch.equal(torch.cat([part.inputs for part in parts]), whole.inputs)
+    assert torch.equal(whole.inputs[:, 1:], whole.targets[:, :-1])
+
+
+def test_cuts_make_up_a_model_of_three_megabytes():
+    model, out = TASK.model(0), TASK.batches(0, 1, 2, 0).take().inputs
+    expected = model(out)
+    for name in TASK.cuts():
+        out = model.get_submodule(name)(out)
+    assert torch.equal(out, expected)
+    assert sum(p.numel() for p in model.parameters()) == 867_072
+    assert len(list(model.children())) == len(TASK.cuts())
+
+
+def test_traced_it_is_the_same_model():
+    workload = task_workload(TASK)
+    assert workload.gradient_bytes == 4 * 867_072
+    assert workload.optimizer_state == pytest.approx(2, abs=1e-3)
+    # Matrix products of 64 places: 12 width^2 a block, attention, and the head.
+    products = 64 * (4 * (12 * 128**2 + 2 * 64 * 128) + 128 * 256)
+    assert sum(layer.forward_flop for layer in workload.layers) == pytest.approx(2 * products, rel=0.06)
+
+
+@pytest.mark.slow
+def test_reference_result():
+    model = TASK.model(0)
+    optimizer, batches = TASK.optimizer(model.parameters()), TASK.batches(0, 1, 16, 0)
+    assert TASK.metric(model)["loss"] == pytest.approx(5.55, abs=0.1)  # log 256
+    for _ in range(50):
+        optimizer.zero_grad()
+        TASK.loss(model, batches.take()).backward()
+        optimizer.step()
+    metric = TASK.metric(model)
+    # Measured 2.706 with Python 3.11.7; other versions have other text, and other processors add up in another order.
+    assert metric["loss"] == pytest.approx(2.71, abs=0.15)
+    assert metric["bits_per_byte"] == pytest.approx(metric["loss"] / 0.693147)
+    assert list(metric) == ["bits_per_byte", "accuracy", "loss"] and 0.3 < metric["accuracy"] < 0.42
+    assert model.training and TASK.metric(model.to("meta")) == {}
+
+
+def test_too_little_text_is_told(tmp_path, monkeypatch):
+    monkeypatch.setattr(characters.sysconfig, "get_path", lambda name: str(tmp_path))
+    with pytest.raises(characters.TaskError, match="0 bytes"):
+        _text.__wrapped__()

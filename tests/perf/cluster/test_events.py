@@ -1,0 +1,126 @@
+"""Planned events in cluster files: what can be written, what comes back, and what is refused with what to do."""
+
+import math
+
+import pytest
+
+from geartrain.common.errors import ClusterError
+from geartrain.perf.cluster import Action, PlannedEvent, dump_cluster, load_cluster, parse_cluster
+from geartrain.perf.cluster.event_targets import targets
+from geartrain.perf.cluster.events import parse_action
+
+FILE = dump_cluster(load_cluster("ethernet-1g"))
+MATRIX = load_cluster("examples/clusters/two-sites.toml")
+
+
+def with_event(*lines):
+    return parse_cluster(FILE + "\n[[events]]\n" + "\n".join(lines) + "\n")
+
+
+@pytest.mark.parametrize(
+    ("text", "action"),
+    [
+        ("dies", Action("dies")),
+        ("dies for 1 h", Action("dies", lasts=3600.0)),
+        ("leaves for 90 s", Action("leaves", lasts=90.0)),
+        ("joins", Action("joins")),
+        ("slows to 0.3 for 10 s", Action("slows", 0.3, 10.0)),
+        ('slows  to .5 for "10 s"', Action("slows", 0.5, 10.0)),
+        ("down for 5 s", Action("down", lasts=5.0)),
+        ("loses 1 %", Action("loses", 0.01)),
+        ("loses 0.5% for 1 min", Action("loses", 0.005, 60.0)),
+        ("rate 200 Mbit/s", Action("rate", 25e6)),
+    ],
+)
+def test_an_action_reads_as_a_phrase_and_comes_back(text, action):
+    assert parse_action(text) == action
+    assert parse_action(str(action)) == action
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("explodes", "'explodes' is not an event; write what happens to a `node` as \"dies\""),
+        ("slows to 3", "a factor on the speed between 0 and 1"),
+        ("slows to 0", "a factor on the speed between 0 and 1"),
+        ("down", 'say for how long, like "down for 5 s"'),
+        ("joins for 5 s", "a machine that joins stays"),
+        ("loses 100 %", "below 100 %"),
+        ("rate 0 Mbit/s", 'is "down for" a time'),
+        ("rate 200", "bare number"),
+        ("dies for 5", "bare number"),
+        ("dies for 0 s", "has no duration"),
+        (7, "7 is not an event"),
+    ],
+)
+def test_what_cannot_happen_is_refused(text, words):
+    with pytest.raises(ValueError) as error:
+        parse_action(text)
+    assert words in str(error.value)
+
+
+def test_a_duration_may_be_a_key_of_its_own():
+    (event,) = with_event('at = "90 s"', 'node = "node-3"', 'does = "slows to 0.3"', 'for = "10 s"').events
+    assert event == PlannedEvent(at=90.0, node="node-3", does="slows to 0.3 for 10 s")
+
+
+def test_a_file_with_events_comes_back_equal():
+    text = FILE + (
+        '\n[[events]]\nevery = "20 min"\nnode = "all"\ndoes = "dies for 1 h"\n'
+        '\n[[events]]\nat = "1 s"\nlink = "node-2.up"\ndoes = "loses 1.5 %"\n[recovery]\ndetect = "1 s"\n'
+    )
+    cluster = parse_cluster("event_time_scale = 3600.0\n" + text)
+    assert (cluster.recovery.detect, cluster.recovery.restart, cluster.event_time_scale) == (1.0, 60.0, 3600.0)
+    assert parse_cluster(dump_cluster(cluster)) == cluster
+    assert "events" not in dump_cluster(load_cluster("ethernet-1g"))
+
+
+@pytest.mark.parametrize(
+    ("lines", "words"),
+    [
+        (['node = "node-3"', 'does = "dies"'], "say when: give either `at`"),
+        (['at = "1 s"', 'every = "1 s"', 'node = "node-3"', 'does = "dies"'], "say when: give either `at`"),
+        (['every = "0 s"', 'node = "node-3"', 'does = "dies"'], "`every` must be above zero"),
+        (['at = "1 s"', 'does = "dies"'], "say what it happens to"),
+        (['at = "1 s"', 'link = "node-3"', 'does = "dies"'], "'dies' happens to a `node`, and a `link` is given"),
+        (['at = "1 s"', 'node = "node-3"', 'does = "loses 1 %"'], "happens to a `link`, and a `node` is given"),
+        (['every = "1 s"', 'node = "node-3"', 'does = "joins"'], "a machine joins once"),
+        (['at = "1 s"', 'node = "noode-3"', 'does = "dies"'], "events[0].node: no node of cluster 'ethernet-1g'"),
+        (['at = "1 s"', 'link = "node-3.left"', 'does = "loses 1 %"'], "events[0].link: no node of cluster"),
+        (['at = "1 s"', "node = 1", 'does = "dies for 1 s"', 'for = "2 s"'], "has two durations"),
+        (['att = "1 s"', "node = 1", 'does = "dies"'], "unknown key (did you mean 'at'?)"),
+    ],
+)
+def test_a_wrong_event_is_told_with_its_place(lines, words):
+    with pytest.raises(ClusterError) as error:
+        with_event(*lines)
+    assert words in str(error.value)
+    assert "events[0]" in str(error.value)
+
+
+def names(cluster, link, links, num_nodes=4):
+    """For each wire that `link` names: which of the links are its."""
+    event = PlannedEvent(at=0.0, link=link, does="loses 1 %")
+    return [[name for name in links if target.links.fullmatch(name)] for target in targets(cluster, event, num_nodes)]
+
+
+def test_a_link_is_a_machine_s_wire_or_one_way_of_it():
+    star, links = load_cluster("ethernet-1g"), ["node-1.up", "node-1.down", "node-11.up", "node-2.0.up", "node-2.1.up"]
+    assert names(star, "node-1", links) == [["node-1.up", "node-1.down"]]
+    assert names(star, "node-1.down", links) == [["node-1.down"]]
+    assert names(star, 2, links) == [["node-2.0.up", "node-2.1.up"]]
+    assert len(names(star, "all", links)) == 4
+    ways = ["here-0>here-1", "here-1>here-0", "here-0>there-0", "there-1>here-1"]
+    assert names(MATRIX, "here-0>there-0", ways) == [["here-0>there-0"]]
+    assert names(MATRIX, "here-0", ways) == [["here-0>here-1", "here-1>here-0", "here-0>there-0"]]
+    racks = load_cluster("examples/clusters/racks.toml")
+    assert names(racks, "switch/leaf-0", ["switch/leaf-0.up", "switch/leaf-0.down", "switch/leaf-1.up"]) == [
+        ["switch/leaf-0.up", "switch/leaf-0.down"]
+    ]
+
+
+def test_machines_that_a_run_does_not_use_are_left_alone():
+    event = PlannedEvent(at=0.0, node="node-7", does="dies")
+    assert [t.name for t in targets(load_cluster("ethernet-1g"), event, 8)] == ["node-7"]
+    assert not [*targets(load_cluster("ethernet-1g"), event, 4)]
+    assert math.isinf(event.does.lasts)

@@ -1,0 +1,243 @@
+"""ABS-SGD: one test for each item of the card's "What must hold"."""
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+
+from geartrain.common.errors import GeartrainError, StrategyError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster import Cluster, Device, NodeGroup, Star, Wire
+from geartrain.perf.cluster.overrides import NodeOverride, Overrides
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.split import split
+from geartrain.strategies import parse
+from geartrain.strategies.data_parallel.abs_sgd import ABSSGD
+from geartrain.training.core.worker import Batch, Task
+from geartrain.training.trainer import Training
+from tests.conformance.harness import train
+from tests.conformance.tasks import Exploding, Golden
+
+ENGINE = SimulatedEngine(compute=Roofline())
+
+
+def cluster(rate="400 Mbit/s", speeds=()):
+    """Devices of 2 GFLOP/s; the first of them at the speeds given."""
+    device = Device(name="slow", flops={"fp32": 2e9, "fp64": 2e9}, memory=2**33, memory_rate=1e12, source="chosen")
+    return Cluster(
+        name="bench",
+        source="chosen",
+        nodes=(NodeGroup(count=8, device=device),),
+        topology=Star(wire=Wire(rate=rate, latency="50 us")),
+        overrides=Overrides(nodes=tuple(NodeOverride(node=i, speed=s) for i, s in enumerate(speeds) if s != 1)),
+    )
+
+
+@dataclass(frozen=True)
+class Bowl(Task):
+    """curvature/2 |x - b|^2 with the sample b: the gradient is curvature * (x - b)."""
+
+    curvature: float = 1.0
+    rate: float = 0.25
+    name = "bowl"
+    source = "made for tests"
+
+    def model(self, seed):
+        model = nn.Module()
+        model.x = nn.Parameter(torch.ones(3, dtype=torch.float64))
+        return model
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=self.rate)
+
+    def loss(self, model, batch):
+        return self.curvature / 2 * (model.x - batch.inputs).square().sum(1).mean()
+
+    def metric(self, model):
+        return {}
+
+    def batches(self, rank, num_workers, batch, seed):
+        return Numbers(rank, batch)
+
+
+class Numbers:
+    """Sample k of worker r is r + k/8 in all places; what was taken is kept."""
+
+    def __init__(self, rank, batch):
+        self.rank, self.batch, self.next = rank, batch, 0
+
+    def take(self, num_samples=None):
+        first = torch.arange(self.next, self.next + num_samples, dtype=torch.float64) / 8 % 2 + self.rank
+        self.next += num_samples
+        inputs = first[:, None].expand(-1, 3)
+        return Batch(inputs, inputs, num_samples / self.batch)
+
+    def state_dict(self):
+        return {"next": self.next}
+
+    def load_state_dict(self, state):
+        self.next = state["next"]
+
+
+def rounds(strategy, task, workers, steps, place):
+    """Samples of each worker in each round, and x after each round, on every worker."""
+
+    def main(ctx):
+        worker = strategy.bind(ctx, task)
+        batches = task.batches(ctx.rank, ctx.num_workers, 8, 0)
+        points, samples = [worker.model.x.detach().clone()], []
+        for step in range(steps):
+            ctx.mark_step(step, "begin")
+            samples.append(worker.step(batches).samples)
+            ctx.mark_step(step, "end", loss=0.0, samples=samples[-1])
+            points.append(worker.model.x.detach().clone())
+        worker.finish()
+        points.append(worker.model.x.detach().clone())
+        worker.close()
+        return samples, points
+
+    return ENGINE.run(main, place, workers=workers)
+
+
+def means(task, counts, points):
+    """The mean gradient over the union of all workers' samples in each round, at the weights of that round."""
+    taken, found = [0] * len(counts), []
+    for t in range(len(counts[0])):
+        rows = []
+        for rank, count in enumerate(counts):
+            numbers = torch.arange(taken[rank], taken[rank] + count[t], dtype=torch.float64) / 8 % 2 + rank
+            rows += [task.curvature * (points[t] - number) for number in numbers]
+            taken[rank] += count[t]
+        found.append(torch.stack(rows).mean(0))
+    return found
+
+
+@pytest.mark.parametrize("speeds", [(), (0.5,)])
+def test_1_and_3_and_4_the_update_is_the_mean_over_all_samples_one_round_late(speeds):
+    task = Bowl()
+    strategy = ABSSGD(micro_batch=2, most=5, rate=1.0)
+    record = rounds(strategy, task, 3, 6, cluster("10 Mbit/s", speeds))
+    counts, points = [result[0] for result in record.results], record.results[0][1]
+    for result in record.results:
+        assert all(map(torch.equal, result[1], points)), "the same weights on all workers"
+    gradients = means(task, counts, points)
+    torch.testing.assert_close(points[1], points[0])  # nothing to apply yet
+    for t in range(1, 6):
+        torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1])
+    torch.testing.assert_close(points[7], points[6] - task.rate * gradients[5])  # nothing is dropped at the end
+
+
+def test_2_one_worker_with_one_micro_batch_is_delayed_sgd():
+    task = Bowl()
+    points = rounds(ABSSGD(micro_batch=4, most=1, rate=1.0), task, 1, 5, cluster()).results[0][1]
+    gradients = means(task, [[4] * 5], points)
+    for t in range(1, 5):
+        torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1], rtol=0, atol=1e-15)
+
+
+def counted(strategy, place, workers=4, steps=8):
+    training = Training(strategy=strategy, task=Digits(), steps=steps, batch=64, evaluate=False)
+    record = ENGINE.run(training, place, workers=workers)
+    return record, [sum(step.values["samples"] for step in log.steps[2:]) for log in record.logs]
+
+
+def test_5_counts_follow_speeds():
+    _, samples = counted(ABSSGD(micro_batch=4), cluster())
+    assert len(set(samples)) == 1
+    _, (slow, *fast) = counted(ABSSGD(micro_batch=4), cluster(speeds=(0.5,)))
+    assert len(set(fast)) == 1 and fast[0] / slow == pytest.approx(2, abs=0.35)
+
+
+def test_6_workers_hardly_wait():
+    """The issue's devices 1, 1 and 0.5: waits near zero."""
+    for micro_batch, most in ((1, 0.03), (4, 0.12)):
+        record, _ = counted(ABSSGD(micro_batch=micro_batch, most=512), cluster(speeds=(0.5,)), workers=3)
+        for rank in split(record).ranks:
+            idle = sum(step.shares.wait + step.shares.exposed_communication for step in rank.steps[2:])
+            assert idle <= most * sum(step.shares.time for step in rank.steps[2:])
+
+
+def test_7_a_delay_of_one_bears_half_of_the_rate():
+    def end(rate):
+        points = rounds(ABSSGD(micro_batch=2, most=1, rate=1.0), Bowl(rate=rate), 1, 80, cluster()).results[0][1]
+        return (points[-1] - 1).abs().max().item()
+
+    assert end(0.9) < 2 and end(1.1) > 10
+
+
+class PlainDigits(Digits):
+    """Without momentum, which does not go with late gradients."""
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=0.2)
+
+
+def test_8_it_reaches_a_loss_before_methods_that_wait():
+    place = cluster(rate="200 Mbit/s", speeds=(0.5,))
+
+    def time_to(strategy, steps):
+        record = ENGINE.run(
+            Training(strategy=strategy, task=PlainDigits(), steps=steps, batch=64, evaluate=False), place, workers=4
+        )
+        losses = [sum(log.steps[t].values["loss"] for log in record.logs) / 4 for t in range(steps)]
+        means = [sum(losses[t - 4 : t + 1]) / 5 for t in range(4, steps)]
+        assert min(means) < 1.8, min(means)
+        return max(log.steps[4 + next(t for t, mean in enumerate(means) if mean < 1.8)].end for log in record.logs)
+
+    assert time_to(ABSSGD(micro_batch=8, rate=1.0), 100) < time_to(parse("synchronous:overlap=false"), 100)
+
+
+def test_a_target_makes_rounds_as_large_as_asked():
+    place = cluster("10 Gbit/s")
+    record, _ = counted(ABSSGD(micro_batch=2, target=40), place)
+    for t in range(8):
+        assert sum(log.steps[t].values["samples"] for log in record.logs) >= 40
+    record, samples = counted(ABSSGD(micro_batch=2, most=3, target=1000), place)
+    assert samples == [6 * 6] * 4, "nobody computes more than it may, and nobody waits for ever"
+
+
+def test_the_closed_form_is_near_the_simulation():
+    place, strategy = cluster("100 Mbit/s"), ABSSGD(micro_batch=4)
+    record, _ = counted(strategy, place)
+    steps = record.logs[0].steps
+    measured = (steps[-1].end - steps[1].end) / (len(steps) - 2)
+    form = strategy.cost(task_workload(Digits()), Placement(place, 4), 64)
+    assert form.step_time == pytest.approx(measured, rel=0.1)
+
+
+def test_a_nan_ends_the_run_and_misfits_are_refused():
+    training = Training(strategy=ABSSGD(micro_batch=2, most=2), task=Exploding(rank=1, step=2), steps=5, batch=6)
+    with pytest.raises(GeartrainError, match="worker 1 became inf"):
+        ENGINE.run(training, cluster(), workers=3)
+    with pytest.raises(StrategyError, match="most"):
+        ABSSGD(least=3, most=2)
+    for rate in (0.0, -0.5, float("nan")):
+        with pytest.raises(StrategyError, match=f"rate={rate}.*give"):
+            ABSSGD(rate=rate)
+
+    class Half(Golden):
+        def model(self, seed):
+            return super().model(seed).half()
+
+    with pytest.raises(StrategyError, match="train in float32"):
+        train(ENGINE, ABSSGD(), Half(), 2)
+
+
+def test_awkward_parameters_train_alike_on_all_workers():
+    results = train(ENGINE, ABSSGD(micro_batch=2, most=2), Golden(awkward=True), 3)
+    assert all(map(torch.equal, results[0]["weights"], results[2]["weights"]))
+    assert not torch.equal(results[0]["weights"][0], Golden(awkward=True).model(0).tensors[0])
+
+
+@pytest.mark.multi
+def test_real_processes():
+    from geartrain.engines.real.engine import RealEngine
+
+    training = Training(strategy=ABSSGD(micro_batch=8, most=4), task=Digits(), steps=60, batch=64)
+    record = RealEngine().run(training, cluster(), workers=2)
+    first, second = record.results[:2]
+    assert first["losses"][-1] < first["losses"][0] and len(second["losses"]) == 60

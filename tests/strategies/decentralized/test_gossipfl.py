@@ -1,0 +1,129 @@
+"""What must hold of GossipFL and SAPS-PSGD (arXiv 2002.09692): its sums, its bytes, and the pairs that it finds."""
+
+import networkx
+import numpy as np
+import pytest
+import torch
+
+from geartrain.analysis.studies.peer_links import slowest_rate
+from geartrain.distributed.averaging.mixing import pair_matrix, squared_contraction
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.perf.cluster import parse_cluster
+from geartrain.perf.step_cost import Traffic
+from geartrain.strategies import parse
+from geartrain.strategies.decentralized.gossipfl.peer_selection import Peers, exchange_times, fast_pairs
+from tests.conformance.cases import real_engine
+from tests.conformance.harness import Steps, run, sent_per_step
+from tests.conformance.tasks import Curve
+from tests.strategies.quadratic import Quadratic, history
+
+FOUR = Quadratic(weights=(0.25,) * 4)
+TWO_NODES = """
+name = "two-nodes"
+source = "chosen"
+[[nodes]]
+name = "node"
+count = 2
+devices_per_node = 2
+device = { name = "d", memory = "16 GiB", memory_rate = "300 GB/s", flops = { fp32 = "5 TFLOP/s" }, source = "-" }
+[topology]
+kind = "star"
+wire = { rate = "10 Mbit/s", latency = "20 ms" }
+inner = { rate = "80 Gbit/s", latency = "3 us" }
+"""
+
+
+def test_1_two_workers_that_exchange_everything_are_dpsgd_and_synchronous():
+    late, dpsgd, ours, synchronous = (
+        history(text, Quadratic(), 6).x[0]
+        for text in ("gossipfl:density=1.0,order=combine_then_adapt", "dpsgd", "gossipfl:density=1.0", "synchronous")
+    )
+    assert all(map(torch.equal, late, dpsgd))
+    for mine, theirs in zip(ours, synchronous, strict=True):
+        torch.testing.assert_close(mine, theirs, rtol=1e-13, atol=1e-13)
+
+
+@pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
+def test_2_the_mean_of_all_models_moves_as_if_all_were_averaged(order):
+    run = history(f"gossipfl:density=0.34,order={order}", FOUR, 8)
+    for t in range(8):
+        expected = run.mean(t) - FOUR.rate * run.mean_gradient(t)
+        torch.testing.assert_close(run.mean(t + 1), expected, rtol=1e-13, atol=1e-13)
+    assert all(torch.equal(end, run.end[0]) for end in run.end)
+
+
+def test_2_and_3_peers_agree_to_the_bit_at_one_place_of_three_the_same_on_all_workers():
+    run = history("gossipfl:density=0.34", FOUR, 8)
+    for t in range(1, 9):
+        different = [len({float(x[t][place]) for x in run.x}) for place in range(3)]
+        assert sorted(different) == [2, 4, 4]
+
+
+def test_3_bytes_and_messages():
+    record = run(SimulatedEngine(), Steps(parse("gossipfl:density=0.25"), Curve(), 4, 8), 4)
+    assert sent_per_step(record, 4) == [Traffic(nbytes=4 * 44 // 4, messages=1)] * 4
+
+
+@pytest.mark.parametrize("density", [1.0, 0.25])
+def test_4_models_agree_as_fast_as_by_random_matchings(density):
+    """What is left of their squared distances in a step: all that was not exchanged, and some of the rest."""
+    peers = Peers(np.ones((8, 8), dtype=bool), window=20, seed=0)
+    draws = np.random.default_rng(0)
+    x, left = draws.normal(size=(8, 64)), []
+    x -= x.mean(0)
+    for step in range(300):
+        places, mixed = draws.permutation(64)[: int(density * 64)], x.copy()
+        mixed[:, places] = pair_matrix(peers.pairs(step), 8) @ x[:, places]
+        left.append(np.square(mixed).sum() / np.square(x).sum())
+    expected = 1 - density + density * squared_contraction(graph="matching", ranks=8)
+    assert np.mean(left[10:]) == pytest.approx(expected, rel=0.03)
+
+
+@pytest.mark.parametrize("size", [8, 7])
+def test_5_pairs_are_matchings_that_connect_all_workers(size):
+    peers = Peers(fast_pairs(1 / bandwidths(size, 0), 0.3), window=5, seed=1)
+    steps = [peers.pairs(step) for step in range(60)]
+    for pairs in steps:
+        assert len(pairs) == size // 2 and len({worker for pair in pairs for worker in pair}) == 2 * len(pairs)
+    for begin in range(6, 50):  # all pairs count as recent before
+        graph = networkx.Graph([pair for pairs in steps[begin : begin + 9] for pair in pairs])
+        assert len(graph) == size and networkx.is_connected(graph)
+
+
+def bandwidths(size, seed):
+    """Symmetric, between 0 and 5, as in the authors' simulation."""
+    upper = np.triu(np.random.default_rng(seed).uniform(0.01, 5, (size, size)), 1)
+    return upper + upper.T + np.diag([np.inf] * size)
+
+
+@pytest.mark.parametrize(
+    ("asked", "expected"),
+    [
+        ({"pairs": "ring"}, 0.34),
+        ({"pairs": "random"}, 0.66),
+        ({"pairs": "fast", "back": 3}, 1.92),
+        ({"pairs": "fast", "back": 10}, 3.29),
+    ],
+)
+def test_6_the_slowest_wire_of_a_step_is_faster_than_by_chance_and_on_a_ring(asked, expected):
+    """Fourteen workers; `validation/gossipfl.toml` has the others. A mean over drawn networks."""
+    assert slowest_rate(**asked) == pytest.approx(expected, rel=0.1)
+
+
+@pytest.mark.multi
+def test_real_processes_give_the_weights_of_simulated_ones():
+    """Two of them: the mean of three models at the end depends on the order in which a backend adds."""
+    main = Steps(parse("gossipfl:density=0.5"), Curve(), 3, 8)
+    real, simulated = (run(engine, main, 2).results for engine in (real_engine(), SimulatedEngine()))
+    for mine, theirs in zip(real, simulated, strict=True):
+        assert all(map(torch.equal, mine["weights"], theirs["weights"]))
+
+
+def test_times_are_measured_between_all_pairs():
+    def main(ctx):
+        return exchange_times(ctx, torch.zeros(1000))
+
+    times = SimulatedEngine().run(main, parse_cluster(TWO_NODES), workers=4).results
+    assert all(np.array_equal(one, times[0]) for one in times)
+    inside, between = times[0][[0, 2], [1, 3]], times[0][[0, 0, 1, 1], [2, 3, 2, 3]]
+    assert (inside < 1e-4).all() and (between >= 0.02).all()

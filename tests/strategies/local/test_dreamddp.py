@@ -1,0 +1,157 @@
+"""What must hold of DreamDDP (arXiv 2502.11058): its limits, what is averaged when, its times, and how it learns.
+
+The search and the filling (5 and 6) are held to it in `tests/strategies/local/test_layer_schedule.py`, the table of 7 also by
+`geartrain/analysis/studies/dreamddp.toml`.
+"""
+
+import pytest
+import torch
+
+import geartrain
+from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.simulated import simulate
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster.placement import Placement
+from geartrain.strategies import parse
+from geartrain.strategies.local.dreamddp.layer_schedule import exposed, filled_turns, searched_turns
+from tests.conformance.cases import SIMULATED
+from tests.conformance.harness import Steps, run
+from tests.conformance.tasks import Chain, Curve
+from tests.strategies.non_iid import CLUSTER
+from tests.strategies.quadratic import Quadratic, history
+from tests.strategies.rounds import BATCH, cluster, round_time, step, workload
+
+EXACT = {"rtol": 1e-13, "atol": 1e-13}
+WEIGHTS = (1 / 4, 1 / 8, 1 / 2, 1 / 8)
+
+
+def test_1_all_layers_in_every_step_after_the_step_are_synchronous_sgd():
+    task = Quadratic(weights=WEIGHTS, momentum=0.9, decay=0.01)
+    ours, synchronous = history("dreamddp:period=1,schedule=waited", task, 8), history("synchronous", task, 8)
+    for mine, other in zip(ours.x, synchronous.x, strict=True):
+        torch.testing.assert_close(mine, other, **EXACT)
+
+
+def test_2_models_are_averaged_first_and_then_step():
+    """So the mean follows the mean gradient, each worker's at its own model."""
+    run = history("dreamddp:period=1", Quadratic(weights=WEIGHTS), 6)
+    for t in range(6):
+        for worker in range(4):
+            expected = run.mean(t) - run.task.rate * run.gradient(worker, t)
+            torch.testing.assert_close(run.x[worker][t + 1], expected, **EXACT)
+        torch.testing.assert_close(run.mean(t + 1), run.mean(t) - run.task.rate * run.mean_gradient(t), **EXACT)
+
+
+@pytest.mark.parametrize("schedule", ["searched", "even", "waited"])
+def test_3_a_period_sends_the_model_once(schedule):
+    """Between two workers a ring sends as many bytes as there are. Two periods more are two models more."""
+
+    def sent(steps):
+        strategy = parse(f"dreamddp:period=3,schedule={schedule}")
+        record = run(SIMULATED, Steps(strategy, Chain(), steps=steps, batch=8), 2)
+        return sum(op.nbytes for op in record.logs[0].ops)
+
+    size = sum(parameter.nbytes for parameter in Chain().model(0).parameters())
+    assert sent(10) - sent(4) == 2 * size
+
+
+def test_4_layers_whose_turn_it_is_are_equal_before_the_step_and_others_as_they_were():
+    """Of two layers and a period of 2, the last one goes first."""
+
+    def main(ctx):
+        model, batches, seen = Curve().model(0), Curve().batches(ctx.rank, 3, 9, seed=3), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx) as stepper:
+            for _ in range(4):
+                stepper.zero_grad()
+                before = [p.detach().clone() for p in model.parameters()]
+                Curve().loss(model, batches.take()).backward()
+                seen.append((before, [p.detach().clone() for p in model.parameters()]))
+                stepper.step()
+        return seen
+
+    workers = SimulatedEngine().run(main, CLUSTER, workers=3).results
+    for t in range(1, 4):
+        turn, rest = (slice(2, 4), slice(0, 2)) if t % 2 == 0 else (slice(0, 2), slice(2, 4))
+        first = workers[0][t][1]
+        for before, after in (worker[t] for worker in workers):
+            assert all(map(torch.equal, after[turn], first[turn]))
+            assert all(map(torch.equal, after[rest], before[rest]))
+        assert not torch.equal(workers[0][t][0][turn.start], workers[1][t][0][turn.start])
+
+
+@pytest.mark.parametrize(
+    ("backward", "wire", "plain", "local"),
+    [(0.0888, 5.6424, 5.7312, 0.6474), (0.0632, 1.2185, 1.2817, 0.1839), (0.0556, 1.1295, 1.1851, 0.1674)],
+    ids=["gpt2-1g", "gpt2-5g", "llama2-10g"],
+)
+def test_7_steps_take_what_the_authors_estimate(backward, wire, plain, local):
+    """Their table in seconds, on machines whose steps and all-reduces are as theirs; they average after 99 of 1000."""
+    place = cluster(wire / backward)
+    unit = backward / step(place)
+    assert unit * round_time("synchronous:overlap=false", place) == pytest.approx(plain, rel=1e-3)
+    assert unit * round_time("local_sgd:period=10", place) / 10 == pytest.approx(local, rel=0.01)
+
+
+LAYERS, PERIOD = 20, 5
+
+
+def planned(ratio, schedule):
+    """Seconds of a period, in steps: forward is a third of a step, and layers are alike."""
+    ready = [2 / 3 * (layer + 1) / LAYERS for layer in range(LAYERS)]
+    wire = [ratio / LAYERS] * LAYERS
+    turns = searched_turns(ready, wire, PERIOD)
+    if schedule == "filled":
+        turns = filled_turns(turns, ready, wire)
+    return PERIOD + sum(exposed(turn, ready, wire) for turn in turns)
+
+
+@pytest.mark.parametrize("schedule", ["filled", "searched"])
+@pytest.mark.parametrize("ratio", [0.1, 3.0, 100.0])
+def test_8_it_gains_most_where_the_model_takes_a_period_of_backwards_to_travel(ratio, schedule):
+    place = cluster(ratio)
+    ours = round_time(f"dreamddp:period={PERIOD},schedule={schedule}", place, tensors=LAYERS) / step(place)
+    assert ours == pytest.approx(planned(ratio, schedule), rel=0.02)
+    cost = parse(f"dreamddp:period={PERIOD},schedule={schedule}").cost(workload(LAYERS), Placement(place, 4), BATCH)
+    assert PERIOD * cost.step_time == pytest.approx(ours * step(place), rel=1e-3)
+    gain = (PERIOD + ratio) / ours  # over local SGD of the same period
+    assert gain > 1.3 if ratio == 3.0 else 0.99 < gain < 1.05
+
+
+def learned(text):
+    """The loss of the last steps, and the largest distance of the workers' models from their mean after a backward."""
+
+    def main(ctx):
+        task = Digits()
+        model, batches, losses, models = task.model(0), task.batches(ctx.rank, 4, 64, seed=0), [], []
+        optimizer = task.optimizer(model.parameters())
+        with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
+            for number in range(70):
+                stepper.zero_grad()
+                loss = task.loss(model, batches.take())
+                loss.backward()
+                if number >= 60:
+                    losses.append(loss.item())
+                    models.append(torch.cat([p.detach().flatten() for p in model.parameters()]))
+                stepper.step()
+        return sum(losses) / len(losses), torch.stack(models)
+
+    results = SimulatedEngine().run(main, CLUSTER, workers=4).results
+    models = torch.stack([models for _, models in results])
+    apart = (models - models.mean(0)).norm(dim=2).mean(0)
+    return sum(loss for loss, _ in results) / 4, apart.max().item()
+
+
+def test_9_it_learns_as_local_sgd_and_models_are_no_further_apart():
+    (ours, apart), (local, further) = learned("dreamddp:period=5,schedule=even"), learned("local_sgd:period=5")
+    assert ours <= 1.1 * local
+    assert apart <= further
+
+
+def test_means_on_shapes_leave_out_the_period_in_which_it_measures():
+    question = Question(
+        workload=workload(LAYERS), cluster=cluster(3.0), strategy=parse("dreamddp:period=5"), ranks=4, batch=BATCH
+    )
+    assert simulate(question).step_time == pytest.approx(predict(question).step_time, rel=1e-3)

@@ -1,0 +1,123 @@
+"""Sharded training on PyTorch's `fully_shard`: the weights of synchronous training, its times, bytes and memory."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from geartrain.api.run import Run
+from geartrain.common.errors import StrategyError
+from geartrain.models.tasks import get_task
+from geartrain.models.tracing.model import Model, adamw
+from geartrain.models.tracing.preset import class_loss
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.memory import total
+from geartrain.strategies import parse
+from geartrain.training.core.worker import Task
+from tests.conformance.cases import SIMULATED
+from tests.conformance.harness import CLUSTER, Placement, train
+from tests.distributed.parallel.pipelines import Paired
+
+
+def decoder():
+    """Small, with scores that are the embedding."""
+    with torch.device("meta"):
+        module = gpt2(GPT2Size(width=32, depth=4, num_heads=2, length=16))
+    return Model(module=module, inputs=[torch.empty(1, 16, dtype=torch.long)], loss=class_loss, optimizer=adamw)
+
+
+@pytest.mark.parametrize("text", ["fsdp", "fsdp:shard=4,prefetch=2", "fsdp:offload=true", "fsdp:shard=4,tensor=2"])
+def test_the_closed_form_is_the_simulation(text):
+    """On two nodes, for a model whose blocks share an embedding."""
+    run = Run(workload=decoder(), cluster="dgx-a100", workers=16, strategy=text, batch=32)
+    closed, simulated = run.predict(), run.predict(simulated=True)
+    assert closed.how == "closed form" and simulated.how == "simulated"
+    assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
+    assert closed.bytes_per_rank == simulated.bytes_per_rank
+    assert closed.messages_per_rank == simulated.messages_per_rank
+
+
+def test_mixed_precision_gathers_what_it_computes_with():
+    """Half of the bytes of gathers, all of those of sums."""
+    runs = [Run(workload=f"resnet18:dtype={dtype}", cluster="dgx-a100", workers=4, strategy="fsdp", batch=8)
+            for dtype in ("fp32", "bf16_mixed")]  # fmt: skip
+    whole, mixed = (run.predict().bytes_per_rank for run in runs)
+    assert mixed == pytest.approx(whole * 2 / 3, rel=0.03)  # the last block is gathered once
+
+
+def test_numbers_that_travel_in_two_bytes_are_rounded():
+    exact, rounded = (
+        train(SIMULATED, parse(text), get_task("digits"), 2, steps=3)[0] for text in ("fsdp", "fsdp:precision=bf16")
+    )
+    assert exact["losses"] != rounded["losses"]
+    assert exact["losses"] == pytest.approx(rounded["losses"], rel=0.01)
+
+
+@pytest.mark.parametrize("text", ["fsdp:tensor=2", "fsdp:tensor=2,shard=2"])
+def test_neighbours_that_share_linear_maps_have_the_losses_of_synchronous_training(text):
+    """Also with weights of three columns, which are shared by four."""
+    workers = 4 if text == "fsdp:tensor=2" else 8
+    shared, plain = (
+        train(SIMULATED, parse(one), Paired(), n, steps=2, batch=16)
+        for one, n in ((text, workers), ("synchronous", workers // 2))
+    )
+    for worker in range(workers):
+        assert shared[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-12)
+
+
+def test_memory_is_shared_out():
+    """Of states a quarter; beside activations there are a few blocks, and with more workers no more of them."""
+    workload = task_workload(get_task("characters"))
+    alone, sharded = (
+        parse(text).cost(workload, Placement(CLUSTER, workers), 4 * workers).memory
+        for text, workers in (("single", 1), ("fsdp", 4))
+    )
+    for kind in ("parameters", "optimizer"):
+        assert sharded[kind] == pytest.approx(alone[kind] / 4, rel=0.01)
+    assert sharded["whole blocks"] < alone["parameters"] < total(alone)
+
+
+def test_states_move_to_the_host():
+    """Of which each worker has its share; too little of it is told."""
+    run = Run(workload=decoder(), cluster="dgx-a100", workers=16, strategy="fsdp", batch=32)
+    device, host = (one.predict().memory[0] for one in (run, replace(run, strategy="fsdp:offload=true")))
+    assert host.total < device.total and not device.host
+    assert {kind: host.host[kind] for kind in ("parameters", "optimizer")} == {
+        kind: device.kinds[kind] for kind in ("parameters", "optimizer")
+    }
+    assert host.host_limit == 2e12 / 8
+    small = replace(host, host_limit=1000)
+    assert small.shortage == (sum(host.host.values()), 1000, "its share of the host")
+
+
+def test_a_library_that_copies_what_it_sends_takes_another_block():
+    """gloo does; measured with `benchmarks/memory.py`: 1.446 MB on two workers, of which 131 kB are its copy."""
+    workload = task_workload(get_task("digits"))
+    gloo = load_cluster("local")
+    others = gloo.model_copy(update={"collectives": gloo.collectives.model_copy(update={"copies": None})})
+    with_copy, without = (
+        total(parse("fsdp").cost(workload, Placement(cluster, 2), 64).memory) for cluster in (gloo, others)
+    )
+    assert with_copy == pytest.approx(1.446e6, rel=0.1)
+    assert with_copy - without >= 4 * (512 * 64 + 64)  # gradients of the largest block, under way
+
+
+def test_what_cannot_be_sharded():
+    with pytest.raises(StrategyError, match="shard=1 shares nothing"):
+        parse("fsdp:shard=1")
+    with pytest.raises(StrategyError, match="6 workers make no whole copies of the model with shard=4"):
+        parse("fsdp:shard=4").roles(6)
+    with pytest.raises(StrategyError, match="nothing is left to shard; use tensor_parallel"):
+        parse("fsdp:tensor=4").roles(4)
+
+    class OneNumber(type(get_task("digits"))):
+        def model(self, seed):
+            model = super().model(seed)
+            model.scale = torch.nn.Parameter(torch.tensor(1.0))
+            return model
+
+    task: Task = OneNumber()
+    with pytest.raises(StrategyError, match="scale of task 'digits' is a single number"):
+        train(SIMULATED, parse("fsdp"), task, 2, steps=1)
