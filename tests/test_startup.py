@@ -6,18 +6,7 @@ import sys
 from geartrain.models.tasks import get_task
 from geartrain.models.tasks.shape import task_shape
 
-SLOW = {
-    "mpmath",
-    "networkx",
-    "scipy",
-    "sklearn",
-    "sympy",
-    "torch._dynamo.utils",
-    "torch._inductor",
-    "torch.distributed.checkpoint",
-    "torch.distributed.fsdp",
-    "torch.distributed.tensor",
-}
+SLOW = {"altair", "pandas", "scipy", "sklearn", "transformers"}
 """Modules that take from a tenth of what PyTorch itself takes to as much, and that few runs need."""
 
 COMMANDS = """

@@ -20,7 +20,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.flag_names import python_words
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.trace.progress import Progress
-from geartrain.training.core.strategy_parse import written
+from geartrain.training.core.strategy_format import written
 
 STRATEGIES = "synchronous,parameter_server,dear"
 """What is swept unless strategies are given."""

@@ -19,7 +19,8 @@ from geartrain.common.plugins import WithAddOns
 from geartrain.common.read import note, read_toml
 from geartrain.common.usercode.loader import own_class
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parse import build, split_list, split_settings, written
+from geartrain.training.core.strategy_format import written
+from geartrain.training.core.strategy_parse import build, split_list, split_settings
 
 __all__ = ["PREDICTED", "TABLE", "Entry", "entry", "from_table", "parse", "parse_list"]
 

@@ -16,7 +16,8 @@ from geartrain.perf.workload.split import shareable
 from geartrain.perf.workload.stages import chain
 from geartrain.strategies import TABLE, parse
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parse import build, written
+from geartrain.training.core.strategy_format import written
+from geartrain.training.core.strategy_parse import build
 
 _APART: Mapping[str, str] = {
     "adding_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",

@@ -14,7 +14,7 @@ import tomlkit
 
 from geartrain.analysis.planner.ask import Plan, with_setting
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_parse import written
+from geartrain.training.core.strategy_format import written
 
 STEPS = 50
 """That the program trains, as many as `geartrain compare` does."""

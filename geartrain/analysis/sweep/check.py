@@ -8,7 +8,7 @@ from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.sweep.axis import RUN_KEYS, SETTING, Axis, Value
 from geartrain.analysis.sweep.points import Point, Swept
 from geartrain.perf.compute.compute import Roofline
-from geartrain.training.core.strategy_parse import written
+from geartrain.training.core.strategy_format import written
 
 _SAME = 1e-9
 """Relative difference of step times that are equal but for rounding."""

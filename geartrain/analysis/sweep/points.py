@@ -13,7 +13,8 @@ from geartrain.analysis.predict.question import Question
 from geartrain.analysis.predict.words import one_node
 from geartrain.analysis.sweep.axis import SETTING, Axis, Value
 from geartrain.common.errors import GeartrainError
-from geartrain.training.core.strategy_parse import build, written
+from geartrain.training.core.strategy_format import written
+from geartrain.training.core.strategy_parse import build
 
 ONE_NODE = "one node"
 """What stands for the devices of a single node among strategies."""

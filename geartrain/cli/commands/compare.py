@@ -20,7 +20,6 @@ from geartrain.cli.launch import led
 from geartrain.cli.numbers import numbers
 from geartrain.cli.output import kept, print_json, results, tell, told
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.torch_compat.lazy_dynamo import load_compiler_late
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,9 +102,6 @@ def again(asked: Asked, given: Collection[str]) -> Asked:
             f"the grid in {str(asked.resume)!r} was begun in Python: go on with the same call of geartrain.compare and "
             "resume=True"
         )
-    batches = {cell["batch"] for cell in grid["cells"].values()}
-    if before["batch"] is None and len(batches) == 1:  # by an earlier version, whose default was one for all cells
-        before = {**before, "batch": batches.pop()}
     now = asked.kept()
     if "ranks" in given and asked.ranks != before["ranks"]:
         batch = before["batch"] or SAMPLES_PER_WORKER * max(numbers(before["ranks"]))
@@ -128,7 +124,6 @@ def again(asked: Asked, given: Collection[str]) -> Asked:
 
 def build(asked: Asked) -> Grid:
     """The grid that was asked for; ConfigurationError when it cannot be."""
-    load_compiler_late()
     course = Course(
         steps=asked.steps,
         seed=asked.seed,

@@ -79,10 +79,9 @@ def predict(
 
     Exit code 1 if a run cannot be predicted or does not fit into memory, 2 if the request is invalid.
     """
-    from geartrain.common.torch_compat.lazy_dynamo import load_compiler_late, load_torch
+    from geartrain.cli.startup import load_torch
 
     load_torch()
-    load_compiler_late()
     from geartrain.api.run import questions, runs
     from geartrain.cli.commands.predict import predict as run_predictions
     from geartrain.cli.numbers import numbers

@@ -36,7 +36,7 @@ def simulate(
 ) -> int:
     """Run a script under the virtual clock and tell what it came to; the exit code."""
     check_script(script, ranks, trace=trace, module=module, simulated=True)
-    from geartrain.common.torch_compat.lazy_dynamo import load_torch
+    from geartrain.cli.startup import load_torch
     from geartrain.perf.cluster import load_cluster
     from geartrain.perf.compute.compute import parse_compute
 

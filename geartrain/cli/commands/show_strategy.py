@@ -11,7 +11,7 @@ from typing import Any
 from geartrain.cli.output import print_json, results
 from geartrain.strategies import PREDICTED, TABLE, parse
 from geartrain.training.core.strategy import Equivalence, Strategy
-from geartrain.training.core.strategy_parse import written
+from geartrain.training.core.strategy_format import written
 
 ON_LOST_WORKER = {"survives": "survives", "restarts": "restarts from checkpoint", "ends": "ends"}
 ON_RESIZE = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import ModelAverage
@@ -89,7 +89,3 @@ class Averaging(Attachment):
             self._average.wait()
             self._average.replace()
             self._apart = False
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        step = state.get("step", state.get("pace", {}).get("steps"))  # until version 0.2 only the pace had it
-        super().load_state_dict({"step": step, "apart": step > 0, **state})  # version 0.1 did not save it

@@ -109,10 +109,7 @@ class ShardUpdate:
         return self.optimizer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        rates = [group.get("lr") for group in self.optimizer.param_groups]
         self.optimizer.load_state_dict(state)
-        for group, rate in zip(self.optimizer.param_groups, rates, strict=True):
-            group["lr"] = rate  # until version 0.2 it was saved times a factor
 
 
 def reshard_evenly(updates: Sequence[dict[str, Any] | None], index: int, num_shards: int) -> dict[str, Any]:

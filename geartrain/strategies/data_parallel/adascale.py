@@ -315,7 +315,7 @@ class _AdaScale(GradientAttachment):
         return asdict(self._meter.gain)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._meter.gain = Gain(**state.get("gain", state))  # a task's checkpoint of version 0.1 had it under its name
+        self._meter.gain = Gain(**state)
 
     def close(self) -> None:
         self._meter.close()

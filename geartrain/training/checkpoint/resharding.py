@@ -8,8 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.training.core.task_worker import renewed
-
 
 def handed_on(states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
     """The state of a worker that trains a task with an exchange of gradients, for another number of workers.
@@ -17,9 +15,9 @@ def handed_on(states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> 
     Args:
         states: of all workers, in rank order; see `BucketExchange.state_dict`.
     """
-    state = dict(renewed(states[0]))
+    state = dict(states[0])
     if exchange := state["attachment"]:
-        theirs = [renewed(one)["attachment"] for one in states]
+        theirs = [one["attachment"] for one in states]
         own = theirs[rank].get("own") if rank < len(theirs) else None
         left = leftovers([one["left"] for one in theirs], rank, num_workers)
         state["attachment"] = {**exchange, "left": left, "own": own}

@@ -15,10 +15,8 @@ from geartrain.common.errors import StrategyError, UnitError, UnknownName
 from geartrain.common.spec_string import number, split_pairs, whole_number
 from geartrain.common.units import parse_size
 from geartrain.training.core.options import Kind, fields_of, kinds_of, misfit
-from geartrain.training.core.options import Size as Size  # where strategies of others import it from
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import write
-from geartrain.training.core.strategy_format import written as written
 
 _Given = TypeVar("_Given", bound=Strategy)
 

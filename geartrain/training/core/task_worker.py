@@ -151,7 +151,6 @@ class TaskWorker(Worker):
         return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "attachment": attachment}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        state = renewed(state)
         self.model.load_state_dict(state["model"])
         self._optimizer.load_state_dict(state["optimizer"])
         if state["attachment"]:  # one worker alone may have left none
@@ -166,12 +165,3 @@ class TaskWorker(Worker):
         self.attachment.close()
         for parameter in self._parameters:
             parameter.grad = None
-
-
-def renewed(state: dict[str, Any]) -> dict[str, Any]:
-    """A worker's state in today's form: until version 0.2 each kind of worker had names of its own for its parts."""
-    if "attachment" in state:
-        return state
-    rest = {key: value for key, value in state.items() if key not in ("model", "optimizer")}
-    attachment = rest.get("exchange", rest.get("between", rest))
-    return {"model": state["model"], "optimizer": state["optimizer"], "attachment": attachment}

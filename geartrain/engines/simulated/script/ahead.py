@@ -5,19 +5,12 @@ from __future__ import annotations
 import ast
 import contextlib
 import importlib
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.common.torch_compat import SLOW_IMPORTS
-from geartrain.common.torch_compat.lazy_dynamo import load_compiler_late
 from geartrain.common.usercode.main_module import MainModule
 
-_COMPILING = {"_dynamo", "_inductor", "checkpoint", "compile", "compiler", "fsdp", "fully_shard", "flex_attention"}
-"""Parts of PyTorch that load its compiler when they are used."""
-_OTHERS = {"PIL", "geartrain", "matplotlib", "numpy", "pandas", "requests", "scipy", "sklearn", "tqdm", "yaml"}
-_PLAIN = {"torch", *_OTHERS, *sys.stdlib_module_names}
-"""Packages that do not load it by themselves."""
 _MOST_FILES = 50
 """How many files of a program are read (chosen)."""
 
@@ -29,32 +22,26 @@ def import_ahead(main: MainModule) -> None:
     """
     folder = Path() if main.by_name else Path(main.name).parent
     files = _files_of(f"{main.name}.__main__", folder) if main.by_name else [Path(main.name)]
-    names, own = _named_by_program(files, folder)
-    packages = {name.partition(".")[0] for name in names}
-    words = {word for name in names for word in name.split(".")}
-    if words & _COMPILING or packages - _PLAIN - own:
-        names.update(SLOW_IMPORTS)
-    else:
-        load_compiler_late()
+    names = _named_by_program(files, folder)
+    names.update(SLOW_IMPORTS)
     for name in sorted(names):
         if name.partition(".")[0] == "torch":
             with contextlib.suppress(ImportError):  # the script will say so itself
                 importlib.import_module(name)
 
 
-def _named_by_program(files: Sequence[Path], folder: Path) -> tuple[set[str], set[str]]:
+def _named_by_program(files: Sequence[Path], folder: Path) -> set[str]:
     """What files and the modules of their folder that they import name, and the top names of these modules."""
-    names, own = {"torch.nn.parallel"}, set[str]()
+    names = {"torch.nn.parallel"}
     read = list(files)
     for path in read:  # which grows meanwhile
         for name in _named(path, folder):
             found = _files_of(name, folder)
             if found:
-                own.add(name.partition(".")[0])
                 read += [file for file in found if file not in read and len(read) < _MOST_FILES]
             else:
                 names.add(name)
-    return names, own
+    return names
 
 
 def _files_of(module: str, folder: Path) -> list[Path]:
@@ -90,11 +77,4 @@ def _named(path: Path, folder: Path) -> set[str]:
             names.update(f"{base}.{alias.name}".strip(".") for alias in node.names)
         elif isinstance(node, ast.Attribute) and (name := ast.unparse(node)).startswith("torch."):
             names.add(name)
-        elif isinstance(node, ast.Call) and _has_gradient(node):
-            names.add("torch.fx.experimental.symbolic_shapes")
     return names
-
-
-def _has_gradient(call: ast.Call) -> bool:
-    """Whether a gradient is given to a backward, which then loads sympy to compare its shape."""
-    return isinstance(call.func, ast.Attribute) and call.func.attr == "backward" and bool(call.args or call.keywords)

@@ -105,10 +105,6 @@ class _PCASGD(Attachment):
         self._now: list[Tensor] = []  # the model as the step began; none between steps
         self._mixed: list[Tensor] = []
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        # Until version 0.2 it was that of the models alone.
-        super().load_state_dict(state if "models" in state else {"models": state})
-
     @property
     def hears_arrivals(self) -> bool:
         return False  # a task says when a step begins
