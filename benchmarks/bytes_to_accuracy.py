@@ -52,7 +52,9 @@ class PlainDigits(Digits):
     def model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            return nn.Sequential(nn.Flatten(), nn.Linear(64, self.hidden), nn.ReLU(), nn.Linear(self.hidden, 10))
+            return nn.Sequential(
+                nn.Flatten(), nn.Linear(64, self.hidden_size), nn.ReLU(), nn.Linear(self.hidden_size, 10)
+            )
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.SGD(params, lr=self.rate)
@@ -124,7 +126,7 @@ STUDIES = {
             "dpsgd",
             "local_sgd:period=10",
             "gossipfl:density=0.1",
-            "gossipfl:density=0.1,fast=1.0",
+            "gossipfl:density=0.1,fast_fraction=1.0",
             "top_k",
         ),
     ),
@@ -135,7 +137,7 @@ def run(study: Study, method: str, rate: float, seed: int) -> dict[str, Any]:
     """One run, until the accuracy is reached or the steps are over."""
     training = Training(
         strategy=parse(method),
-        task=PlainDigits(hidden=study.hidden, rate=rate, own=study.own),
+        task=PlainDigits(hidden_size=study.hidden, rate=rate, own=study.own),
         steps=study.steps,
         batch=study.batch,
         seed=seed,

@@ -101,10 +101,10 @@ class Alike(Task):
 
 
 def cluster(workers: int, rate: float, mtu: int) -> Cluster:
-    device = Device(name="slept", flops={"fp32": FLOPS}, memory=1 << 34, memory_rate=1e13, source="chosen")
-    wire = Wire(rate=rate, latency=50e-6, mtu=mtu)
+    device = Device(name="slept", flops={"fp32": FLOPS}, memory=1 << 34, memory_bandwidth=1e13, source="chosen")
+    wire = Wire(bandwidth=rate, latency=50e-6, mtu=mtu)
     nodes = (NodeGroup(count=workers, device=device),)
-    return Cluster(name="bench", source="chosen", nodes=nodes, topology=Star(wire=wire))
+    return Cluster(name="bench", source="chosen", nodes=nodes, topology=Star(link=wire))
 
 
 def balanced(machines: Cluster, workers: int, modules: int, size: int) -> tuple[Alike, float]:
@@ -155,7 +155,7 @@ def main() -> int:
     )
     found: dict[str, tuple[float, float]] = {}
     believed = step >= FACTOR * small
-    for text in ("synchronous:bucket_size=1B", f"dear:neighbours=1,exchange={options.exchange}"):
+    for text in ("synchronous:bucket_size=1B", f"dear:modules_per_bucket=1,exchange={options.exchange}"):
         emulated, simulated, busy = measured(text, task, machines, workers, options.steps)
         believed = believed and busy < BUSY
         found[text] = emulated.exposed_communication, simulated.exposed_communication

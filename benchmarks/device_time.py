@@ -124,7 +124,7 @@ class GPT2Small(Task):
     sample_kind = "sequences"
 
     def model(self, seed: int) -> nn.Module:
-        made = seeded(seed, lambda: gpt2(GPT2Size(width=768, depth=12, num_heads=12, length=LENGTH)))
+        made = seeded(seed, lambda: gpt2(GPT2Size(hidden_size=768, num_layers=12, num_heads=12, seq_len=LENGTH)))
         return Tied(OrderedDict(made.named_children()))
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -264,7 +264,7 @@ def shared_part(asked: dict[str, Any]) -> dict[str, Any]:
     ranks, program = asked["ranks"], TimeSharing(QUICK if asked["quick"] else USUAL)
     results = RealEngine(device=asked["device"]).run(program, local_cluster(), workers=ranks).results
     sharing, curves = shared(results)
-    measured = Measurements(ranks=ranks, backend="gloo", curves=curves, sharing=(sharing,))
+    measured = Measurements(ranks=ranks, backend="gloo", curves=curves, contention=(sharing,))
     return {"measured": measured.model_dump(exclude_none=True)}
 
 

@@ -27,8 +27,8 @@ TRIES = 5
 
 
 def cluster(topology: Star | Matrix) -> Cluster:
-    device = Device(name="any", flops={"fp32": 1e12}, memory=1 << 30, memory_rate=1e11, source="chosen")
-    count = len(topology.rate) if isinstance(topology, Matrix) else 16
+    device = Device(name="any", flops={"fp32": 1e12}, memory=1 << 30, memory_bandwidth=1e11, source="chosen")
+    count = len(topology.bandwidth) if isinstance(topology, Matrix) else 16
     return Cluster(name="bench", source="chosen", nodes=(NodeGroup(count=count, device=device),), topology=topology)
 
 
@@ -89,15 +89,17 @@ def slowest(record: RunRecord) -> list[float]:
 def rates() -> None:
     for mtu in ("1500 B", "9000 B"):
         for rate in (50e6, 100e6, 400e6, 1e9, 2.5e9, 10e9):
-            wire = Wire(rate=rate / 8, latency="0 s", mtu=mtu)
+            wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=mtu)
             size = int(min(rate / 8 * 0.5, 200e6))
-            record = EmulatedEngine().run(Stream(size), cluster(Star(wire=wire)), workers=2)
+            record = EmulatedEngine().run(Stream(size), cluster(Star(link=wire)), workers=2)
             line(f"stream, {rate / 1e6:g} Mbit/s, mtu {mtu}", size / wire.goodput, record.results[1], record)
 
 
 def delays() -> None:
     for latency in (200e-6, 500e-6, 1e-3, 5e-3, 20e-3):
-        record = EmulatedEngine().run(nothing, cluster(Star(wire=Wire(rate="1 Gbit/s", latency=latency))), workers=2)
+        record = EmulatedEngine().run(
+            nothing, cluster(Star(link=Wire(bandwidth="1 Gbit/s", latency=latency))), workers=2
+        )
         (ping,) = record.emulation["delay"]["pings"]
         print(
             f"delay by {record.emulation['delay']['by']}: asked {latency * 1e6:g} us, least {ping['least'] * 1e6:.0f}, "
@@ -105,9 +107,9 @@ def delays() -> None:
             flush=True,
         )
     for rate in (400e6, 1e9, 2.5e9):
-        wire = Wire(rate=rate / 8, latency="1 ms")
+        wire = Wire(bandwidth=rate / 8, latency="1 ms")
         size = int(rate / 8 * 0.5)
-        record = EmulatedEngine().run(Stream(size), cluster(Star(wire=wire)), workers=2)
+        record = EmulatedEngine().run(Stream(size), cluster(Star(link=wire)), workers=2)
         line(f"stream through the relay, {rate / 1e6:g} Mbit/s, 1 ms", size / wire.goodput, record.results[1], record)
         print(f"    relay: {record.emulation['delay']['relay']}")
 
@@ -117,9 +119,9 @@ def collectives() -> None:
     for workers, rate, megabytes in cases:
         for own in (False, True):
             for mtu in ("1500 B", "9000 B"):
-                wire = Wire(rate=rate / 8, latency="0 s", mtu=mtu)
+                wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=mtu)
                 size = megabytes * 1_000_000
-                record = EmulatedEngine().run(AllReduce(size, own), cluster(Star(wire=wire)), workers=workers)
+                record = EmulatedEngine().run(AllReduce(size, own), cluster(Star(link=wire)), workers=workers)
                 plan = plan_collective("all_reduce", workers, size, element=4, algorithm="ring")
                 whose = "own ring" if own else "gloo"
                 name = f"{whose} all-reduce {megabytes} MB, {workers} at {rate / 1e6:g} Mbit/s, mtu {mtu}"
@@ -131,7 +133,9 @@ def start() -> None:
         took = []
         for _ in range(4):
             begun = time.monotonic()
-            EmulatedEngine().run(nothing, cluster(Star(wire=Wire(rate="1 Gbit/s", latency="0 s"))), workers=workers)
+            EmulatedEngine().run(
+                nothing, cluster(Star(link=Wire(bandwidth="1 Gbit/s", latency="0 s"))), workers=workers
+            )
             took.append(time.monotonic() - begun)
         print(f"{workers} nodes, whole run of nothing: first {took[0]:.2f} s, then {min(took[1:]):.2f} s", flush=True)
 

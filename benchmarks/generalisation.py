@@ -152,7 +152,7 @@ class Row:
 
 def train(delay: int, step: str, task: Part, updates: int, seed: int) -> tuple[dict[str, float], Tensor, float]:
     """Measures, weights and the mean staleness of a run."""
-    strategy = AsyncSGD(step="static" if step == "reduced" else "constant")
+    strategy = AsyncSGD(lr_schedule="static" if step == "reduced" else "constant")
     workers, main = delay + 1, Trained(strategy, task, updates, seed)
     services = strategy.roles(workers).services
     record = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=services, seed=seed)

@@ -262,7 +262,7 @@ def main() -> int:
         return exposed(options.workers, options.steps or 12)
     steps = options.steps or 40
     if options.what == "post_local":
-        strategy = f"local_sgd:period={PERIOD},switch={SWITCH}"
+        strategy = f"local_sgd:period={PERIOD},warmup={SWITCH}"
         return compare("PyTorch's post-local SGD", Turns(strategy, Mlp(), torch_post_local, steps, options.turns))
     if importlib.util.find_spec("torchft") is None:
         print("torchft is not installed, so there is nothing to compare with: pip install torchft")

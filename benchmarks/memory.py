@@ -106,7 +106,7 @@ class GPT2Small(Made):
     name = "gpt2"
 
     def model(self, seed: int) -> nn.Module:
-        return gpt2(GPT2Size(width=768, depth=12, num_heads=12, length=self.length))
+        return gpt2(GPT2Size(hidden_size=768, num_layers=12, num_heads=12, seq_len=self.length))
 
     def example(self, samples: int) -> tuple[Tensor, Tensor]:
         words = torch.zeros(samples, self.length, dtype=torch.long)
@@ -135,9 +135,10 @@ WITH_TWO = ("synchronous", "dear", "local_sgd", "top_k", "powersgd", "parameter_
 OTHERS = (
     "synchronous:exchange=ring", "peer_to_peer", "peer_to_peer:kind=broadcast", "parameter_server:servers=2",
     "cocod_sgd", "pipe_sgd", "dasgd", "diloco", "dpsgd", "adpsgd", "async_sgd", "apam", "adascale",
-    "adascale:accumulate=2", "compressed", "gtop_k", "mg_wfbp", "qsgd", "terngrad", "sign_sgd", "abs_sgd:micro_batch=8",
+    "adascale:num_microbatches=2", "compressed", "gtop_k", "mg_wfbp", "qsgd", "terngrad", "sign_sgd",
+    "abs_sgd:microbatch_size=8",
     "spp", "gear", "fsdp", "fsdp:reshard_after_forward=false",
-    "tensor_parallel", "tensor_parallel:sequence=true", "pipeline",
+    "tensor_parallel", "tensor_parallel:sequence_parallel=true", "pipeline",
 )  # fmt: skip
 _DIGITS, _CHARACTERS = get_task("digits"), get_task("characters")
 CASES = [

@@ -49,7 +49,7 @@ def questions() -> Iterator[Question]:
         rate = 1e8 * (1 + number % 97)
         yield Question(
             workload=get_workload(workload),
-            cluster=changed(load_cluster(cluster), "links.rate", rate),
+            cluster=changed(load_cluster(cluster), "links.bandwidth", rate),
             strategy=parse(strategy),
             ranks=ranks,
             batch=ranks * (4 + number % 13),
@@ -72,7 +72,7 @@ def two_hundred() -> None:
         )
         for strategy in SWEPT
     ]
-    axes = [parse_vary("links.rate=1Gbit/s..100Gbit/s:20"), parse_vary("ranks=2..1024")]
+    axes = [parse_vary("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_vary("ranks=2..1024")]
     found = sweep(base, axes)
     assert len(found.points) == POINTS, len(found.points)
 

@@ -69,7 +69,7 @@ def make(name: str) -> Profile:
     sheet, rate = load_device(measured.sheet), SHARE * measured.peak
     changed = {
         "flops": {**sheet.flops, "fp32": measured.peak},
-        "memory_rate": measured.memory_rate,
+        "memory_bandwidth": measured.memory_rate,
         "launch_overhead": FIXED,
         "source": f"{sheet.source}; rates of fp32 and memory: measured by {THEIRS}",
     }
@@ -103,7 +103,7 @@ def _origins(name: str, measured: Rates) -> dict[str, str]:
     found = {
         "device": "given: data sheet",
         "device.flops.fp32": f"measured: by {THEIRS}",
-        "device.memory_rate": f"measured: by {THEIRS}",
+        "device.memory_bandwidth": f"measured: by {THEIRS}",
         "device.launch_overhead": f"default: what {THEIRS} adds to every kernel",
         "curves": "measured: the memory's rate; default: 5 us more for every kernel",
         "fits.convolution/fp32": fitted if own else f"default: the share of the peak and the extent of V100, {fitted}",

@@ -85,7 +85,7 @@ def run(case: Case) -> bool:
     bar = f"bar {case.bar:g} s" if case.bar else "no bar"
     print(
         f"{case}: {taken:.2f} s ({bar}), processor {computed:.2f} s, peak memory {peak / 1e6:.0f} MB, "
-        f"step {step * 1e3:.1f} ms, {off:+.2%} off the closed form{'' if good else '   MISSED'}",
+        f"step {step * 1e3:.1f} ms, {off:+.2%} off the analytical model{'' if good else '   MISSED'}",
         flush=True,
     )
     return good

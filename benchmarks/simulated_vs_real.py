@@ -86,9 +86,9 @@ def this_machine(jitter: float) -> Cluster:
     """The preset `local` with the measured wire, 2 alpha + M / B, and the measured jitter."""
     local = load_cluster("local")
     small, large = RealEngine().run(all_reduces, local, workers=2).results[0]
-    wire = Wire(rate=4 * 2**20 / (large - small), latency=small / 2)
+    wire = Wire(bandwidth=4 * 2**20 / (large - small), latency=small / 2)
     overrides = Overrides(nodes=(NodeOverride(node="all", jitter=jitter),))
-    return local.model_copy(update={"topology": Star(wire=wire), "overrides": overrides})
+    return local.model_copy(update={"topology": Star(link=wire), "overrides": overrides})
 
 
 def step_time(engine: Engine, cluster: Cluster, name: str, steps: int) -> tuple[float, float]:

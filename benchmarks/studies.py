@@ -103,7 +103,7 @@ def weak_scaling() -> str:
 
 def tensor_degrees() -> str:
     lines = [
-        (f"degree {degree}", [(n, llm_scaling.tensor_gain(tensor=degree, ranks=n)) for n in RANKS if n >= degree])
+        (f"degree {degree}", [(n, llm_scaling.tensor_gain(tp=degree, ranks=n)) for n in RANKS if n >= degree])
         for degree in (1, 2, 4, 8, 16)
     ]
     return drawn("Tensor parallelism on H100", lines, devices(RANKS), "gain over sharding alone")
@@ -138,10 +138,10 @@ def strong_scaling() -> str:
 def all_reduces() -> str:
     lines, figures = [], list(published("hw-scaling", "bus_bandwidth"))
     for nodes in (4, 32, 512):
-        mine = [one for one in figures if one.given["ranks"] == 8 * nodes]
-        found = [(one.given["size"] / 2**20, bus_bandwidth(**one.given) / 1e9) for one in mine]
+        mine = [one for one in figures if one.args["ranks"] == 8 * nodes]
+        found = [(one.args["size"] / 2**20, bus_bandwidth(**one.args) / 1e9) for one in mine]
         lines.append((f"{nodes} nodes, predicted", found))
-        lines.append((f"{nodes} nodes, read", [(one.given["size"] / 2**20, one.published / 1e9) for one in mine]))
+        lines.append((f"{nodes} nodes, read", [(one.args["size"] / 2**20, one.published / 1e9) for one in mine]))
     across = Axis(title="size (MiB)", log=True, zero=False, marks=(1, 16, 64, 256, 1024))
     return drawn("All-reduce on nodes of 8 H100", lines, across, "bus bandwidth (GB/s)", read=[1, 3, 5])
 
@@ -189,7 +189,7 @@ def lemma_2() -> str:
     lines: Lines = []
     for workload, title, workers in (("alexnet", "AlexNet, 4 workers", 4), ("vgg16", "VGG-16, 8 workers", 8)):
         size = servers.parameter_bytes(workload=workload)
-        given = {"workers": workers, "rate": 1.25e9, "compute": 1.0}
+        given = {"workers": workers, "bandwidth": 1.25e9, "compute": 1.0}
         counts = range(1, workers + 1)
         lines.append((f"{title}, lemma", [(n, lemmas.round_time(size, servers=n, **given)) for n in counts]))  # type: ignore[arg-type]
         found = [(float(n), servers.round_time(workload=workload, servers=n, **given)) for n in counts]  # type: ignore[arg-type]
@@ -222,9 +222,9 @@ def convolution_batches() -> str:
 def kernels_alone() -> str:
     lines: Lines = []
     for model, name in (("ddp", "DLRM_DDP"), ("default", "DLRM_default")):
-        figures = [one for one in published("universal-perf", "kernels_error") if one.given["model"] == model]
-        lines.append((f"{name}, predicted", [(one.given["samples"], -100 * one.predicted()) for one in figures]))
-        lines.append((f"{name}, published", [(one.given["samples"], -100 * one.published) for one in figures]))
+        figures = [one for one in published("universal-perf", "kernels_error") if one.args["model"] == model]
+        lines.append((f"{name}, predicted", [(one.args["samples"], -100 * one.predicted()) for one in figures]))
+        lines.append((f"{name}, published", [(one.args["samples"], -100 * one.published) for one in figures]))
     across = Axis(title="batch", log=True, zero=False, marks=(512, 1024, 2048, 4096))
     title = "What a sum of kernels leaves out of a step, V100"
     return drawn(title, lines, across, "% of the step", read=[1, 3], log=False)
@@ -232,11 +232,11 @@ def kernels_alone() -> str:
 
 def resnet50() -> str:
     lines: Lines = []
-    figures = [one for one in published("universal-perf", "step_time") if one.given["workload"] == "resnet50"]
+    figures = [one for one in published("universal-perf", "step_time") if one.args["workload"] == "resnet50"]
     for device in measured_devices.PEAKS:
-        mine = [one for one in figures if one.given["device"] == device]
-        lines.append((f"{device}, predicted", [(one.given["batch"], 1e3 * one.predicted()) for one in mine]))
-        lines.append((f"{device}, measured", [(one.given["batch"], 1e3 * one.published) for one in mine]))
+        mine = [one for one in figures if one.args["device"] == device]
+        lines.append((f"{device}, predicted", [(one.args["batch"], 1e3 * one.predicted()) for one in mine]))
+        lines.append((f"{device}, measured", [(one.args["batch"], 1e3 * one.published) for one in mine]))
     return drawn("ResNet-50, a step", lines, Axis(title="batch", marks=(16, 32, 64)), "milliseconds", read=[1, 3, 5])
 
 

@@ -71,10 +71,10 @@ class Sums:
 
 
 def cluster(rate: float, mtu: int) -> Cluster:
-    device = Device(name="any", flops={"fp32": 1e12}, memory=1 << 30, memory_rate=1e11, source="chosen")
-    wire = Wire(rate=rate / 8, latency="0 s", mtu=f"{mtu} B")
+    device = Device(name="any", flops={"fp32": 1e12}, memory=1 << 30, memory_bandwidth=1e11, source="chosen")
+    wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=f"{mtu} B")
     return Cluster(
-        name="bench", source="chosen", nodes=(NodeGroup(count=WORKERS, device=device),), topology=Star(wire=wire)
+        name="bench", source="chosen", nodes=(NodeGroup(count=WORKERS, device=device),), topology=Star(link=wire)
     )
 
 
@@ -93,10 +93,10 @@ def compare(rate: float, mtu: int) -> None:
         record = EmulatedEngine().run(Sums(way, planned), on, workers=WORKERS, services=SWITCH)
         took, allowed = (
             slowest(record),
-            SIZE / on.topology.wire.goodput * (1 if way == "switch" else gain_over_ring(WORKERS)),
+            SIZE / on.topology.link.goodput * (1 if way == "switch" else gain_over_ring(WORKERS)),
         )
         best[way] = min(took)
-        told = f"best {min(took):.3f} s, median {median(took):.3f} s, the wire allows {allowed:.3f} s"
+        told = f"best {min(took):.3f} s, median {median(took):.3f} s, the link allows {allowed:.3f} s"
         again = ""
         if way == "switch":
             sent = sum(op.messages for op in record.logs[0].ops if str(op.key[0]).startswith("datagrams"))

@@ -39,12 +39,12 @@ count = 32
 name = "core"
 flops = {{ fp32 = "20 GFLOP/s" }}
 memory = "16 GiB"
-memory_rate = "10 GB/s"
+memory_bandwidth = "10 GB/s"
 source = "chosen"
 
 [topology]
 kind = "star"
-wire = {{ rate = "{rate}", latency = "50 us", mtu = "1500 B" }}
+link = {{ bandwidth = "{rate}", latency = "50 us", mtu = "1500 B" }}
 """
 
 STRATEGIES = {  # as on the command line -> family

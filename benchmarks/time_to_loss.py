@@ -45,7 +45,7 @@ CORE = {
     "name": "core",
     "flops": {"fp32": "20 GFLOP/s"},
     "memory": "16 GiB",
-    "memory_rate": "10 GB/s",
+    "memory_bandwidth": "10 GB/s",
     "source": "chosen",
 }
 
@@ -54,8 +54,8 @@ def machines(devices: int, rate: str, latency: str, **more: Any) -> Cluster:
     """Machines of so many cores on fast links, joined by one slow wire each."""
     topology = {
         "kind": "star",
-        "wire": {"rate": rate, "latency": latency},
-        "inner": {"rate": "100 Gbit/s", "latency": "5 us"},
+        "link": {"bandwidth": rate, "latency": latency},
+        "intra_node": {"bandwidth": "100 Gbit/s", "latency": "5 us"},
     }
     nodes = [{"name": "machine", "count": 16, "devices_per_node": devices, "device": CORE}]
     told = {"name": "machines", "summary": "for this comparison", "source": "chosen"}
@@ -82,7 +82,17 @@ class SmallCharacters(Characters):
     def model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            return gpt2(GPT2Size(width=64, depth=2, num_heads=4, vocabulary=256, length=64, dropout=0.0, tied=False))
+            return gpt2(
+                GPT2Size(
+                    hidden_size=64,
+                    num_layers=2,
+                    num_heads=4,
+                    vocab_size=256,
+                    seq_len=64,
+                    dropout=0.0,
+                    tie_embeddings=False,
+                )
+            )
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.AdamW(params, lr=self.rate, betas=(0.9, 0.95), weight_decay=0.1, foreach=True)
@@ -126,7 +136,7 @@ COMPARISONS = {
     "pbox": Comparison(
         make=lambda rate: DigitsAt(rate=rate),
         rate=0.1,
-        cluster=machines(1, "1 Gbit/s", "50 us", overrides={"wires": [{"node": 8, "rate": "10 Gbit/s"}]}),
+        cluster=machines(1, "1 Gbit/s", "50 us", overrides={"links": [{"node": 8, "bandwidth": "10 Gbit/s"}]}),
         workers=8,
         batch=64,
         steps=100,
@@ -207,7 +217,7 @@ def machine() -> None:
     """Steps of ResNet-50, 256 images each, on nodes like those of JUWELS Booster: 4 A100, 4 cards of 200 Gbit/s."""
     nodes = [{"devices_per_node": 4, "device": "a100-sxm4-40gb"}]
     for rate in ("800 Gbit/s", "25 Gbit/s", "10 Gbit/s"):
-        place = load_table({"base": "v100x8-25g", "nodes": nodes, "topology": {"wire": {"rate": rate}}})
+        place = load_table({"base": "v100x8-25g", "nodes": nodes, "topology": {"link": {"bandwidth": rate}}})
         for workers in (16, 64):
             times = []
             for text in ("synchronous", "daso"):

@@ -110,7 +110,9 @@ CARDS = load_cluster("v100x8-25g")
 PAIRS = CARDS.model_copy(update={"nodes": (CARDS.nodes[0].model_copy(update={"devices_per_node": 2}),)})
 """Two workers on each machine, so that on a ring every other link is late."""
 
-NATURAL = [(f"kaldi_ng_sgd:natural={natural}", workers) for workers in (1, 4, 8) for natural in ("false", "true")]
+NATURAL = [
+    (f"kaldi_ng_sgd:natural_gradient={natural}", workers) for workers in (1, 4, 8) for natural in ("false", "true")
+]
 LATE = [
     ("dpsgd", 4),
     ("pc_asgd:delay=10,theta=0.0", 4),  # the same with any delay

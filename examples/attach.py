@@ -51,7 +51,9 @@ def main() -> None:
         layer.reset_parameters()
     data = torch.Generator().manual_seed(1 + ctx.rank)  # each worker has samples of its own
 
-    with geartrain.attach(parse(options.strategy), model, optimizer, ctx, accumulate=options.accumulate) as optimizer:
+    with geartrain.attach(
+        parse(options.strategy), model, optimizer, ctx, num_microbatches=options.accumulate
+    ) as optimizer:
         for step in range(options.steps):
             optimizer.zero_grad()
             for _ in range(options.accumulate):

@@ -26,6 +26,7 @@ from geartrain.strategies.data_parallel.mg_wfbp import MGWFBP as MGWFBP
 from geartrain.strategies.data_parallel.peer_to_peer import PeerToPeer as PeerToPeer
 from geartrain.strategies.data_parallel.pipe_sgd import PipeSGD as PipeSGD
 from geartrain.strategies.data_parallel.single import Single as Single
+from geartrain.strategies.data_parallel.synchronous import DDP as DDP
 from geartrain.strategies.data_parallel.synchronous import Synchronous as Synchronous
 from geartrain.strategies.decentralized.adpsgd import ADPSGD as ADPSGD
 from geartrain.strategies.decentralized.dpsgd import DPSGD as DPSGD

@@ -26,8 +26,8 @@ def section(name: str) -> str:
     told, allowed = describe(TABLE[name].kind()), values(TABLE[name].kind)
     parts = [f"## `{name}`", f"**Rule.** {told['rule']}"]
     if allowed:
-        rows = [f"| `{key}` | {allowed[key]} | {told['settings'][key]['meaning']} |" for key in allowed]
-        parts.append("\n".join(["| setting | values | |", "|---|---|---|", *rows]))
+        rows = [f"| `{key}` | {allowed[key]} | {told['options'][key]['meaning']} |" for key in allowed]
+        parts.append("\n".join(["| option | values | |", "|---|---|---|", *rows]))
     parts += [f"**{word}.** {told[key]}" for word, key in (("Cost", "cost"), ("When", "when to use")) if told[key]]
     return "\n\n".join([*parts, f"Source: {told['paper']}."])
 

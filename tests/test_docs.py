@@ -41,8 +41,8 @@ EXAMPLES = sorted((ROOT / "examples" / "clusters").glob("*.toml"))
 BLOCK = re.compile(r"^```(\w*)(?: title=\"([\w.]+)\")?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MISTAKE = (
-    'wire = { rate = "1 Gbit/s", latency = "50 us", mtu = "1500 B" }',
-    'wire = { rate = 10, latencey = "50 us" }',
+    'link = { bandwidth = "1 Gbit/s", latency = "50 us", mtu = "1500 B" }',
+    'link = { bandwidth = 10, latencey = "50 us" }',
 )
 
 

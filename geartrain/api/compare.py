@@ -32,7 +32,7 @@ def compare(
     batch: int | None = None,
     engine: str = "simulated",
     compute: str | ComputeModel | None = None,
-    shares: str | None = None,
+    batch_split: str | None = None,
     steps: int | None = None,
     seed: int = 0,
     target_loss: float | None = None,
@@ -43,7 +43,7 @@ def compare(
     out: str | Path | None = None,
     resume: bool = False,
     jobs: int | None = None,
-    patience: str | None = None,
+    timeout: str | None = None,
     max_restarts: int = 0,
     progress: GivenProgress = None,
 ) -> Comparison:
@@ -92,7 +92,7 @@ def compare(
             out=None if out is None else Path(out),
             resume=resume,
             jobs=jobs,
-            patience=patience,
+            patience=timeout,
             max_restarts=max_restarts,
         )
 
@@ -106,7 +106,7 @@ def compare(
                 batch=batch,
                 engine=engine,
                 compute=compute,
-                shares=shares,
+                shares=batch_split,
             )
 
         return _run_where_asked(grid_of(asked, course), progress)

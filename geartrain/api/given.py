@@ -27,7 +27,7 @@ GivenTask = str | Task
 GivenCluster = str | Path | Cluster
 GivenStrategy = str | Strategy
 
-SHARES = get_args(Cluster.model_fields["shares"].annotation)
+SHARES = get_args(Cluster.model_fields["batch_split"].annotation)
 """How batches can be dealt; see `Cluster`."""
 
 
@@ -74,8 +74,8 @@ def the_cluster(given: GivenCluster, shares: str | None = None) -> Cluster:
     """A cluster by the name of a preset or the path of a file, or as it is; with other `shares`, if they are given."""
     if shares is not None:
         if shares not in SHARES:
-            raise UnknownName("way to deal a batch (--shares)", shares, SHARES)
-        return the_cluster(given).model_copy(update={"shares": shares})
+            raise UnknownName("way to deal a batch (--batch-split)", shares, SHARES)
+        return the_cluster(given).model_copy(update={"batch_split": shares})
     if isinstance(given, Cluster):
         return given
     if isinstance(given, str | Path):
@@ -89,7 +89,7 @@ def the_strategy(given: GivenStrategy) -> Strategy:
         return given
     if isinstance(given, str):
         return parse(given)
-    raise refused("strategy", given, "a text like 'dasgd:period=4', or a strategy like geartrain.DaSGD(period=4)")
+    raise refused("strategy", given, "a string like 'dasgd:period=4', or a strategy like geartrain.DaSGD(period=4)")
 
 
 def several_strategies(given: GivenStrategy | Iterable[GivenStrategy]) -> list[Strategy]:
@@ -114,7 +114,7 @@ def several_workers(given: int | Iterable[int]) -> list[int]:
     """Numbers of workers, each once."""
     if isinstance(given, str) or not isinstance(given, Iterable):
         return [the_workers(given)]
-    return list(dict.fromkeys(the_workers(one) for one in _items("workers", given, "whole numbers")))
+    return list(dict.fromkeys(the_workers(one) for one in _items("workers", given, "integers")))
 
 
 def the_workers(given: int) -> int:
@@ -133,7 +133,7 @@ def whole(argument: str, given: int) -> int:
             raise TypeError
         return given.__index__()
     except (AttributeError, TypeError):
-        raise refused(argument, given, "a whole number") from None
+        raise refused(argument, given, "an integer") from None
 
 
 def _items(argument: str, given: Iterable[Any], what: str) -> Sequence[Any]:

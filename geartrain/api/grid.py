@@ -138,12 +138,12 @@ def _check(run: Run, task: Task, batches: Mapping[int, int], course: Course) -> 
     """
     if course.max_restarts and run.engine != "real":
         raise ConfigurationError(
-            f"--max-restarts {course.max_restarts} is for --engine real: leave it out. Simulated runs go on by "
+            f"--max-restarts {course.max_restarts} is for --engine real: leave it out. Simulated runs continue by "
             "themselves after what the cluster's [[events]] plan"
         )
     if run.engine == "simulated" and course.patience:
         raise ConfigurationError(
-            "--patience is for real time; a simulated run that cannot go on is ended at once, so leave it out"
+            "--timeout is for real time; a simulated run that cannot continue is ended at once, so leave it out"
         )
     check_whole("--seed", course.seed, least=0, most=MOST_SEED)
     for workers, batch in batches.items():

@@ -108,7 +108,7 @@ def plan(
     cluster: GivenCluster = "ethernet-10g",
     workers: int = 8,
     batch: int | None = None,
-    efficiency: float = 0.0,
+    min_efficiency: float = 0.0,
     statistics: str | Path | None = None,
     compute: str | ComputeModel | None = None,
     progress: GivenProgress = None,
@@ -138,7 +138,7 @@ def plan(
             cluster=cluster,
             workers=workers,
             batch=batch,
-            efficiency=efficiency,
+            efficiency=min_efficiency,
             statistics=statistics,
             compute=compute,
         )
@@ -158,7 +158,7 @@ def ask(
 ) -> tuple[Ask, Names]:
     """What is asked of the planner, and by which names; ConfigurationError when it cannot be."""
     if not 0 <= efficiency <= 1:
-        raise ConfigurationError(f"--efficiency {efficiency:g} is out of range; give a number from 0 to 1")
+        raise ConfigurationError(f"--min-efficiency {efficiency:g} is out of range; give a number from 0 to 1")
     workers = given.the_workers(workers)
     # Of a task there are data for so many samples only: the batch is that of other runs.
     batch = workers * SAMPLES_PER_WORKER if task is not None and batch is None else batch
@@ -171,7 +171,7 @@ def ask(
         kind="workload" if run.workload else "task",
         subject=next((one for one in (workload, task) if isinstance(one, str)), run.subject),
         cluster=run.cluster.name if isinstance(cluster, Cluster) else str(cluster),
-        shares=machines.shares if machines.shares != run.cluster.shares else None,
+        shares=machines.batch_split if machines.batch_split != run.cluster.batch_split else None,
     )
     asked = Ask(
         workload=question.workload,
@@ -181,7 +181,7 @@ def ask(
         model=question.model,
         efficiency=efficiency,
         statistics=Statistics.read(Path(statistics)) if statistics else None,
-        recompute=run.workload is not None and "checkpointing=" not in names.subject,
+        recompute=run.workload is not None and "activation_checkpoint=" not in names.subject,
     )
     return asked, names
 
@@ -228,9 +228,9 @@ def _side_by_side(candidates: Sequence[Candidate]) -> list[Prediction]:
 
 def _sentence(best: Candidate, names: Names) -> str:
     services = f" and {best.services} service(s)" if best.services else ""
-    how = "by closed form"
+    how = "by the analytical model"
     if best.confirmed:
-        some = f"by closed form and a simulation of {best.confirmed.question.ranks} workers"
+        some = f"by the analytical model and a simulation of {best.confirmed.question.ranks} workers"
         how = "simulated" if best.whole else some
     return (
         f"Plan for {names.chosen(best.checkpointing)} on {names.cluster}: {best.strategy} with {best.ranks} "

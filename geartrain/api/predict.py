@@ -21,8 +21,8 @@ def predict(
     batch: int | None = None,
     batch_per_worker: int | None = None,
     compute: str | ComputeModel | None = None,
-    shares: str | None = None,
-    simulated: bool = False,
+    batch_split: str | None = None,
+    simulate: bool = False,
 ) -> Predictions:
     """Predict what a step takes and why, for every cluster, number of workers and strategy; nothing is trained.
 
@@ -48,6 +48,6 @@ def predict(
             batch=batch,
             batch_per_worker=batch_per_worker,
             compute=compute,
-            shares=shares,
+            shares=batch_split,
         )
-        return answer_all(questions(asked), simulated=simulated)
+        return answer_all(questions(asked), simulated=simulate)

@@ -85,7 +85,7 @@ class Run:
         batch: int | None = None,
         engine: str = "simulated",
         compute: str | ComputeModel | None = None,
-        shares: str | None = None,
+        batch_split: str | None = None,
     ) -> None:
         if (task is None) == (workload is None):
             raise ConfigurationError("give either --task or --workload, e.g. --task digits or --workload resnet50")
@@ -95,7 +95,7 @@ class Run:
         values = {
             "workload": None if workload is None else given.the_workload(workload),
             "task": None if task is None else given.the_task(task),
-            "cluster": given.the_cluster(cluster, shares),
+            "cluster": given.the_cluster(cluster, batch_split),
             "strategy": given.the_strategy(strategy),
             "workers": workers,
             "batch": SAMPLES_PER_WORKER * workers if batch is None else _batch(batch),
@@ -149,7 +149,7 @@ class Run:
 
         return train(self, steps=steps, seed=seed, out=out, progress=progress)
 
-    def predict(self, *, simulated: bool = False) -> Prediction:
+    def predict(self, *, simulate: bool = False) -> Prediction:
         """What a step takes, what it needs of memory, energy and money, what bounds it and what would help.
 
         Args:
@@ -163,7 +163,7 @@ class Run:
             0.1107
         """
         with python_words():
-            return explained(answer(self.question(), simulated=simulated))
+            return explained(answer(self.question(), simulated=simulate))
 
 
 def runs(
@@ -182,7 +182,7 @@ def runs(
     """A run for each cluster, number of workers and strategy, in this order; arguments as of `Run`, one or several."""
     if batch is not None and batch_per_worker is not None:
         raise ConfigurationError(
-            "--batch is the total over all workers, --batch-per-rank that of each: give one of them"
+            "--batch is the total over all workers, --batch-per-worker that of each: give one of them"
         )
     each = None if batch_per_worker is None else _batch(batch_per_worker)
     named: Sequence[Strategy | None] = [None] if strategies is None else given.several_strategies(strategies)
@@ -198,7 +198,7 @@ def runs(
             batch=batch if each is None else each * count,
             engine=engine,
             compute=compute,
-            shares=shares,
+            batch_split=shares,
         )
         for machines in given.several_clusters(cluster)
         for count in given.several_workers(workers)
@@ -266,7 +266,7 @@ def model_of(compute: str | ComputeModel, measure: Callable[[], Table] | None = 
         return compute
     if isinstance(compute, str):
         return parse_compute(compute, measure)
-    raise given.refused("compute", compute, "a text like 'roofline' or a ComputeModel")
+    raise given.refused("compute", compute, "a string like 'roofline' or a ComputeModel")
 
 
 def _batch(batch: int) -> int:
@@ -290,7 +290,7 @@ def _check_engine(run: Run) -> None:
         )
     if run.engine == "emulated" and run.cluster.name == LOCAL:
         raise ConfigurationError(
-            "--engine emulated builds another cluster's wires on this machine: give --cluster, e.g. ethernet-1g"
+            "--engine emulated builds another cluster's links on this machine: give --cluster, e.g. ethernet-1g"
         )
     if run.engine == "real" and run.cluster.name != LOCAL:
         raise ConfigurationError(

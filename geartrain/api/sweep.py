@@ -28,7 +28,7 @@ STRATEGIES = "synchronous,parameter_server,dear"
 MOST_POINTS = 20_000
 """Of a sweep: a picture shows no more, and half an hour computes no more (chosen)."""
 
-_KEYS = {"workers": "ranks", "batch_per_worker": "batch_per_rank"}
+_KEYS = {"workers": "ranks"}
 
 
 def sweep(
@@ -42,8 +42,8 @@ def sweep(
     batch: int | None = None,
     batch_per_worker: int | None = None,
     compute: str | ComputeModel | None = None,
-    shares: str | None = None,
-    simulated: bool = False,
+    batch_split: str | None = None,
+    simulate: bool = False,
     progress: GivenProgress = None,
 ) -> Sweep:
     """Predict every strategy along one or two things that vary: who wins where, and where more machines begin to pay.
@@ -59,7 +59,8 @@ def sweep(
         progress: as of `geartrain.compare`. Default: show it where standard error is a terminal.
 
     Example:
-        >>> found = sweep({"links.rate": ["1Gbit/s", "100Gbit/s"]}, workload="alexnet", strategies="synchronous,dear")
+        >>> vary = {"links.bandwidth": ["1Gbit/s", "100Gbit/s"]}
+        >>> found = sweep(vary, workload="alexnet", strategies="synchronous,dear")
         >>> len(found.swept.points)
         2
     """
@@ -74,8 +75,8 @@ def sweep(
             batch=batch,
             batch_per_worker=batch_per_worker,
             compute=compute,
-            shares=shares,
-            simulated=simulated,
+            shares=batch_split,
+            simulated=simulate,
         )
         with if_wanted(progress, ready.num_points) as bar:
             return ready.run(bar)
@@ -115,12 +116,12 @@ class Prepared:
             swept,
             subject=f"{first.workload.name} on {first.cluster.name}",
             machine=self._machine(),
-            how="simulated" if self.simulated else "closed form",
+            how="simulated" if self.simulated else "analytical model",
         )
 
     def _machine(self) -> str:
         one = self.base[0]
-        how = "simulated on shapes" if self.simulated else "by closed form"
+        how = "simulated on meta tensors" if self.simulated else "by the analytical model"
         each = f"{one.batch // one.ranks} samples each"
         samples = each if self.batch is None else f"a global batch of {self.batch}"
         return (
@@ -172,7 +173,7 @@ def _texts(vary: str | Mapping[str, str | Iterable[Value]]) -> list[str]:
     if isinstance(vary, str):
         return [vary]
     if not isinstance(vary, Mapping):
-        raise given.refused("vary", vary, 'what varies and its values, like {"links.rate": "1Gbit/s..100Gbit/s"}')
+        raise given.refused("vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}')
     return [
         f"{_KEYS.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
         for key, values in vary.items()
@@ -195,9 +196,9 @@ def _check_axes(axes: Sequence[Axis], batch: int | None, batch_per_worker: int |
             f"  give fewer values, like {keys[0]}=...:20 for 20 of them"
         )
     if (batch is not None or batch_per_worker is not None) and any(key.startswith("batch") for key in keys):
-        raise ConfigurationError("the batch is varied: leave out --batch and --batch-per-rank")
-    if {"batch", "batch_per_rank"} <= set(keys):
-        raise ConfigurationError("batch and batch_per_rank depend on each other: vary one of them")
+        raise ConfigurationError("the batch is varied: leave out --batch and --batch-per-worker")
+    if {"batch", "batch_per_worker"} <= set(keys):
+        raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
 
 
 def _check_setting(axis: Axis, base: Sequence[Question]) -> None:
@@ -206,6 +207,6 @@ def _check_setting(axis: Axis, base: Sequence[Question]) -> None:
     if axis.key.startswith(SETTING) and not any(name in written(question.strategy) for question in base):
         known = sorted({key for question in base for key in written(question.strategy)})
         raise ConfigurationError(
-            f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base)} has a setting {name!r}\n"
+            f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base)} has an option {name!r}\n"
             f"  they have {', '.join(known) or 'none'}"
         )

@@ -24,7 +24,7 @@ app = typer.Typer(
         "compare   which strategy is fastest for this model on this cluster?\n\n"
         "predict   how long is a step, does it fit, what bounds it? In a second, without running anything.\n\n"
         "sweep     which strategy wins at which bandwidth, batch size or number of workers?\n\n"
-        "plan      which strategy, batch size, workers and settings should I use, and why?\n\n"
+        "plan      which strategy, batch size, workers and options should I use, and why?\n\n"
         "simulate  how long would my script take on that cluster, and why?\n\n"
         "run       run a script on this machine, and see where its time goes.\n\n"
         "emulate   run a script as real processes on this machine, with the cluster's bandwidth and latency.\n\n"
@@ -150,7 +150,7 @@ def compare(
             "(default: measured for a task on cluster local, roofline otherwise)",
         ),
     ] = None,
-    shares: predict_flags.Shares = None,
+    batch_split: predict_flags.Shares = None,
     out: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="Write run.json, steps.jsonl and trace.json.gz of every run there."),
@@ -193,7 +193,7 @@ def compare(
         ),
     ] = None,
     trust: Trust = False,
-    patience: Patience = None,
+    timeout: Patience = None,
     max_restarts: MaxRestarts = 0,
     as_json: Json = False,
 ) -> None:
@@ -226,9 +226,9 @@ def compare(
         evaluate_every=evaluate_every,
         charge_evaluation=charge_evaluation,
         jobs=jobs,
-        patience=patience,
+        timeout=timeout,
         max_restarts=max_restarts,
-        shares=shares,
+        batch_split=batch_split,
     )
     with trusting(trust):
         raise typer.Exit(run_comparison(asked, as_json, _given(context)))
@@ -331,7 +331,7 @@ def emulate(
         bool,
         typer.Option("--clean", help="Remove processes and networks left by crashed runs, then run SCRIPT if given."),
     ] = False,
-    patience: Patience = None,
+    timeout: Patience = None,
     as_json: Json = False,
 ) -> None:
     """Run a torchrun script as real processes on this machine, with the cluster's bandwidth and latency.
@@ -349,7 +349,7 @@ def emulate(
             compute=compute,
             torchrun=torchrun,
             clean=clean,
-            patience=patience,
+            patience=timeout,
             trace=trace,
             as_json=as_json,
         )
@@ -375,7 +375,7 @@ def run(
     ] = None,
     trace: Trace = None,
     module: Module = False,
-    patience: Patience = None,
+    timeout: Patience = None,
     max_restarts: MaxRestarts = 0,
     as_json: Json = False,
 ) -> None:
@@ -389,7 +389,7 @@ def run(
             ranks=ranks,
             module=module,
             trace=trace,
-            patience=patience,
+            patience=timeout,
             max_restarts=max_restarts,
             as_json=as_json,
         )
@@ -508,7 +508,7 @@ def strategies(
         str | None,
         typer.Argument(
             metavar="[NAME[:KEY=VALUE,...]]",
-            help="Show one strategy: its update rule, costs, settings and paper.",
+            help="Show one strategy: its update rule, costs, options and paper.",
             show_default=False,
         ),
     ] = None,

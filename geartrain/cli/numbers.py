@@ -12,9 +12,7 @@ def numbers(text: str) -> list[int]:
     try:
         found = [whole_number(part) for part in text.split(",")]
     except ValueError:
-        raise ConfigurationError(
-            f"--ranks {text!r} is not a list of whole numbers; write it like --ranks 2,4,8"
-        ) from None
+        raise ConfigurationError(f"--ranks {text!r} is not a list of integers; write it like --ranks 2,4,8") from None
     if min(found) < 1:
         raise ConfigurationError(f"--ranks {text!r}: a run needs at least 1 worker")
     check_whole("--ranks", max(found), most=MOST_RANKS)

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from geartrain.common.errors import GeartrainError
 
 _FLAG = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
-_NAMES = {"ranks": "workers", "simulate": "simulated", "batch_per_rank": "batch_per_worker"}
+_NAMES = {"ranks": "workers"}
 
 _flags_known: ContextVar[bool] = ContextVar("flags_known", default=False)
 

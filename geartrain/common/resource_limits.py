@@ -34,7 +34,7 @@ _MAPS_PER_THREAD = 3  # of memory, of which Linux lets a process have `max_map_c
 def check_whole(what: str, value: int, least: int = 1, most: int = MOST) -> None:
     """Refuse a whole number outside of a range; `what` is how the user named it, like "--steps"."""
     if not least <= value <= most:
-        raise ConfigurationError(f"{what} {value}: give a whole number from {least:,} to {most:,}")
+        raise ConfigurationError(f"{what} {value}: give an integer from {least:,} to {most:,}")
 
 
 def check_memory(need: float, what: str, instead: str) -> None:

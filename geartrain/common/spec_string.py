@@ -25,7 +25,7 @@ def split_pairs(text: str, given: str, error: type[ConfigurationError]) -> dict[
     for piece in text.split(",") if text.strip() else []:
         key, equals, value = (part.strip() for part in piece.partition("="))
         if not (key and equals and value):
-            raise error(f"{piece.strip()!r} in {given!r} is not a setting; write key=value")
+            raise error(f"{piece.strip()!r} in {given!r} is not an option; write key=value")
         if key in pairs:
             raise error(f"{key!r} is given twice in {given!r}; leave one of them")
         pairs[key] = value

@@ -43,7 +43,7 @@ def deal(place: Placement, workload: Workload | None, batch: int, model: Compute
 
     Of a model whose step is not known, devices are as fast as their peaks.
     """
-    if place.cluster.shares == "speed":
+    if place.cluster.batch_split == "speed":
         found = [math.inf] * place.num_nodes
         if workload is None:
             peaks = (place.device(rank).flops for rank in range(place.num_workers))
@@ -134,7 +134,8 @@ def in_passes(place: Placement, batch: int, count: int, shard: Shard = batch_spl
     dealt = shares(place, batch, shard)
     if min(dealt) < count:
         raise StrategyError(
-            f"accumulate={count}: a batch of {batch} gives a worker {min(dealt)} sample(s), too few for {count} passes"
+            f"num_microbatches={count}: a batch of {batch} gives a worker {min(dealt)} sample(s), "
+            f"too few for {count} passes"
         )
     return batch_split.passes(dealt, count)
 

@@ -52,16 +52,16 @@ class Engine(ABC):
         """
 
 
-_REAL_EVENTS: dict[str, frozenset[Kind]] = {"real": frozenset(), "emulated": frozenset({"slows", "down", "rate"})}
+_REAL_EVENTS: dict[str, frozenset[Kind]] = {"real": frozenset(), "emulated": frozenset({"slows", "down", "bandwidth"})}
 """Events that engines in real time can bring about; the simulated one supports all."""
 
 
 def check_events(cluster: Cluster, engine: str) -> None:
     """ConfigurationError where a cluster plans events that an engine does not honour."""
     supported = _REAL_EVENTS.get(engine)
-    refused = [event for event in cluster.events if supported is not None and event.does.kind not in supported]
+    refused = [event for event in cluster.events if supported is not None and event.action.kind not in supported]
     if refused:
-        does = " and ".join(dict.fromkeys(f'"{event.does}"' for event in refused))
+        does = " and ".join(dict.fromkeys(f'"{event.action}"' for event in refused))
         only = f" (only {', '.join(sorted(supported))})" if supported else ""
         raise ConfigurationError(
             f"cluster {cluster.name!r} has planned events ([[events]]), {does}, which engine {engine} does not "

@@ -147,7 +147,8 @@ class ElasticRun:
         raise RankFailed(
             f"training with {self._main.strategy} cannot continue at t = {format_time(moment)}: it needs all machines, "
             f"and {names} will not all come back.\n"
-            '  let other machines replace them (does = "dies for 5 min"), or use a strategy that continues with fewer '
+            '  let other machines replace them (action = "dies for 5 min"), '
+            "or use a strategy that continues with fewer "
             "workers, see `geartrain strategies`"
         )
 

@@ -89,7 +89,7 @@ def _check_sizes(config: Config, source: str) -> None:
             continue
         value, most = config[key], _MOST_LAYERS if key in _LAYERS else MOST
         if type(value) is not int or not 1 <= value <= most:
-            raise TaskError(f"{source}: {key} = {str(value)[:40]!r}; give a whole number, 1 to {most:,}")
+            raise TaskError(f"{source}: {key} = {str(value)[:40]!r}; give an integer, 1 to {most:,}")
     dropout = config.get("attn_pdrop", 0.0)
     if not isinstance(dropout, int | float) or not 0 <= dropout <= 1:
         raise TaskError(f"{source}: attn_pdrop = {str(dropout)[:40]!r}; give a share, 0 to 1")
@@ -113,13 +113,13 @@ def _gpt2(config: Config, source: str) -> Preset:
     inner = config.get("n_inner") or 4 * width
     _as_here(source, {**config, "n_inner": inner}, {"n_inner": 4 * width, "activation_function": "gelu_new"})
     size = GPT2Size(
-        width=width,
-        depth=config["n_layer"],
+        hidden_size=width,
+        num_layers=config["n_layer"],
         num_heads=config["n_head"],
-        vocabulary=config["vocab_size"],
-        length=config["n_positions"],
+        vocab_size=config["vocab_size"],
+        seq_len=config["n_positions"],
         dropout=config.get("attn_pdrop", 0.1),
-        tied=config.get("tie_word_embeddings", True),
+        tie_embeddings=config.get("tie_word_embeddings", True),
     )
     return gpt_preset(size, None, source)
 
@@ -130,14 +130,14 @@ def _llama(config: Config, source: str) -> Preset:
         source, config, {"attention_bias": False, "mlp_bias": False, "head_dim": width // heads, "hidden_act": "silu"}
     )
     size = LlamaSize(
-        width=width,
-        depth=config["num_hidden_layers"],
+        hidden_size=width,
+        num_layers=config["num_hidden_layers"],
         num_heads=heads,
-        inner=config["intermediate_size"],
-        vocabulary=config["vocab_size"],
-        length=min(config["max_position_embeddings"], LONGEST),
-        num_groups=config.get("num_key_value_heads", heads),
-        tied=config.get("tie_word_embeddings", False),
+        intermediate_size=config["intermediate_size"],
+        vocab_size=config["vocab_size"],
+        seq_len=min(config["max_position_embeddings"], LONGEST),
+        num_kv_heads=config.get("num_key_value_heads", heads),
+        tie_embeddings=config.get("tie_word_embeddings", False),
     )
     return llama_preset(size, None, source)
 
@@ -151,8 +151,8 @@ def _bert(config: Config, source: str) -> Preset:
         config["num_attention_heads"],
         None,
         source,
-        vocabulary=config["vocab_size"],
-        length=config["max_position_embeddings"],
+        vocab_size=config["vocab_size"],
+        seq_len=config["max_position_embeddings"],
     )
 
 
@@ -164,13 +164,13 @@ def _t5(config: Config, source: str) -> Preset:
         {"feed_forward_proj": "relu", "num_decoder_layers": depth, "tie_word_embeddings": True},
     )
     size = T5Size(
-        width=config["d_model"],
-        depth=depth,
+        hidden_size=config["d_model"],
+        num_layers=depth,
         num_heads=config["num_heads"],
-        inner=config["d_ff"],
-        head_width=config["d_kv"],
-        vocabulary=config["vocab_size"],
-        length=config.get("n_positions", 512),
+        intermediate_size=config["d_ff"],
+        head_dim=config["d_kv"],
+        vocab_size=config["vocab_size"],
+        seq_len=config.get("n_positions", 512),
         num_buckets=config.get("relative_attention_num_buckets", 32),
     )
     return t5_preset(size, None, source)

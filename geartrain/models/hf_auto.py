@@ -45,7 +45,7 @@ def auto_workload(hub_name: str, settings: Settings, *, name: str) -> Workload:
         raise UnknownName("cached configuration of transformers", hub_name, KNOWN) from error
     with explained(name), torch.device("meta"):
         module = _kind(transformers, config).from_config(config, trust_remote_code=False)
-    length = of_their_kind(name, settings.own, {"length": LENGTH})["length"]
+    length = of_their_kind(name, settings.own, {"seq_len": LENGTH})["seq_len"]
     model = Model(module=_Output(module), inputs=[_input(module, config, length)], loss=class_loss, optimizer=adamw)
     return traced(
         model, settings, name=name, source=f"config.json of {hub_name}, transformers {transformers.__version__}"

@@ -21,7 +21,7 @@ OPTIMIZERS = ("sgd", "momentum", "adamw")
 
 COMMON: Mapping[str, tuple[str, ...]] = {
     "dtype": DTYPES,
-    "checkpointing": CHECKPOINTING,
+    "activation_checkpoint": CHECKPOINTING,
     "optimizer": OPTIMIZERS,
 }
 """Settings of every workload -> what they may be."""
@@ -40,7 +40,7 @@ class Settings:
 
     dtype: str | None = None
     optimizer: str | None = None
-    checkpointing: str = "none"
+    activation_checkpoint: str = "none"
     own: Mapping[str, Value] = field(default_factory=dict)
 
 
@@ -54,7 +54,7 @@ def split(text: str) -> tuple[str, Settings]:
         return text, Settings()
     found = split_pairs(tail, text, ConfigurationError)
     for key, known in COMMON.items():
-        if key == "checkpointing" and is_checkpointing(found.get(key, "none")):
+        if key == "activation_checkpoint" and is_checkpointing(found.get(key, "none")):
             continue
         if key in found and found[key] not in known:
             raise UnknownName(f"{key} of a workload", found[key], known)
@@ -75,7 +75,7 @@ def of_their_kind(name: str, given: Mapping[str, Value], defaults: Mapping[str, 
     values = {key: default[0] if isinstance(default, tuple) else default for key, default in defaults.items()}
     for key, value in given.items():
         if key not in defaults:
-            raise UnknownName(f"setting of workload {name!r}", key, [*COMMON, *defaults])
+            raise UnknownName(f"option of workload {name!r}", key, [*COMMON, *defaults])
         default = defaults[key]
         if isinstance(default, tuple):
             if value not in default:
@@ -84,7 +84,7 @@ def of_their_kind(name: str, given: Mapping[str, Value], defaults: Mapping[str, 
             if not isinstance(value, int | float) or isinstance(value, bool) or value < 0:
                 raise ConfigurationError(f"{name}: {key}={value!r} does not fit; give a number, zero or more")
         elif not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= MOST:
-            raise ConfigurationError(f"{name}: {key}={value!r} does not fit; give a whole number, 1 to {MOST:,}")
+            raise ConfigurationError(f"{name}: {key}={value!r} does not fit; give an integer, 1 to {MOST:,}")
         values[key] = value
     return values
 

@@ -46,12 +46,12 @@ def entry(module_name: str, summary: str) -> Entry:
 
 _METHODS = {
     "data_parallel.single": "one process, no communication",
-    "data_parallel.synchronous": "data parallel like DDP: all-reduce of gradient buckets during backward",
+    "data_parallel.synchronous": "data parallel (also: ddp): all-reduce of gradient buckets during backward",
     "model_parallel.fsdp": "fully sharded data parallel: parameters, gradients and optimizer state split over the workers",
-    "model_parallel.tensor_parallel": "large matrix products split over neighbouring workers",
+    "model_parallel.tensor_parallel": "linear layers sharded over the workers of a tensor-parallel group",
     "model_parallel.pipeline": "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)",
     "servers.parameter_server": "workers push gradients to servers and pull parameters",
-    "servers.pbox": "parameter servers in each rack: workers push to those of their rack, between racks travel sums",
+    "servers.pbox": "parameter servers in each rack: workers push to those of their rack, racks exchange only sums",
     "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
     "data_parallel.abs_sgd": "fast workers compute more samples while the previous gradients are summed; one round late",
     "data_parallel.adascale": "all-reduce, with a learning rate scaled by how much the larger batch really helps",
@@ -104,6 +104,8 @@ PREDICTED: Mapping[str, Entry] = {
 
 def __getattr__(name: str) -> Any:
     """The class of a method, so that `from geartrain.strategies import DiLoCo` works."""
+    if name == "DDP":
+        return _kind("ddp")
     for entry in (*TABLE.own.values(), *PREDICTED.values()):
         if entry.kind.__name__ == name:
             return entry.kind
@@ -122,7 +124,7 @@ def parse(text: str) -> Strategy:
 
     Example:
         >>> parse("synchronous:overlap=false,bucket_size=none")
-        Synchronous(overlap=False, bucket_size=None, exchange='native', accumulate=1)
+        Synchronous(overlap=False, bucket_size=None, exchange='native', num_microbatches=1)
     """
     path, separator, rest = text.strip().partition(".py:")
     if separator:
@@ -164,7 +166,7 @@ def _from_file(path: Path, settings: Mapping[str, str]) -> Strategy:
 
 
 def _kind(name: str) -> type[Strategy]:
-    known = {**TABLE, **PREDICTED}
+    known = {**TABLE, **PREDICTED, "ddp": TABLE["synchronous"]}
     if name not in known:
         raise UnknownName("strategy", name, known)
     return known[name].kind
@@ -173,7 +175,7 @@ def _kind(name: str) -> type[Strategy]:
 def _own(path: Path, text: str) -> Strategy:
     class_name, settings = split_settings(text)
     kind = own_class(path, class_name, Strategy, "strategy", StrategyError)
-    if kind.name in TABLE or kind.name in PREDICTED:
+    if kind.name in (*TABLE, *PREDICTED, "ddp"):
         raise StrategyError(
             f"{class_name} of {str(path)!r} is called {kind.name!r}, as one of geartrain's own; rename it"
         )

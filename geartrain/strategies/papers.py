@@ -10,7 +10,7 @@ PS_P2P_RING = Paper(
     authors="Salem Alqahtani, Murat Demirbas",
     year=2019,
     where="arXiv 1909.02061",
-    part="abstract; the closed forms are derived, the paper's own were not read",
+    part="abstract; the analytical models are derived, the paper's own were not read",
 )
 
 PBOX = Paper(
@@ -18,7 +18,7 @@ PBOX = Paper(
     authors="Liang Luo and others",
     year=2018,
     where="SysML, arXiv 1801.09805",
-    part="abstract and introduction, also of arXiv 1805.07891; the closed forms are derived",
+    part="abstract and introduction, also of arXiv 1805.07891; the analytical models are derived",
 )
 
 LOCAL_SGD = Paper(
@@ -26,7 +26,7 @@ LOCAL_SGD = Paper(
     authors="Sebastian U. Stich",
     year=2018,
     where="arXiv 1805.09767",
-    part="recalled; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the default period is chosen",
+    part="from memory; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the default period is our choice",
 )
 
 COCOD_SGD = Paper(
@@ -42,7 +42,7 @@ PIPE_SGD = Paper(
     authors="Youjie Li and others",
     year=2018,
     where="arXiv 1811.03619",
-    part="recalled: a pipeline of width 2, without compression; the closed form is derived",
+    part="from memory: a pipeline of width 2, without compression; the analytical model is derived",
 )
 
 DASGD = Paper(
@@ -75,7 +75,7 @@ DILOCO = Paper(
     authors="Arthur Douillard and others",
     year=2023,
     where="arXiv 2311.08105",
-    part="algorithm 1, recalled",
+    part="algorithm 1, from memory",
 )
 
 NATURAL_GRADIENT = Paper(
@@ -91,8 +91,8 @@ AD_PSGD_SPECTRAL = Paper(
     authors="Wei Zhang and others",
     year=2020,
     where="arXiv 2002.01119",
-    part="abstract; D-PSGD is arXiv 1705.09056, AD-PSGD arXiv 1710.06952, hierarchical arXiv 1907.05701; the closed "
-    "forms are derived",
+    part="abstract; D-PSGD is arXiv 1705.09056, AD-PSGD arXiv 1710.06952, hierarchical arXiv 1907.05701; the "
+    "analytical models are derived",
 )
 
 PC_ASGD = Paper(
@@ -116,7 +116,7 @@ STREAMS = Paper(
     authors="Matthew Nokleby, Haroon Raja, Waheed U. Bajwa",
     year=2020,
     where="arXiv 2005.08854",
-    part="abstract and first page; the methods as recalled, AD-SGD from arXiv 1704.07888",
+    part="abstract and first page; the methods are from memory, AD-SGD from arXiv 1704.07888",
 )
 
 GEN_ASYNC = Paper(
@@ -124,7 +124,7 @@ GEN_ASYNC = Paper(
     authors="Jayanth Regatti, Gaurav Tendolkar, Yi Zhou, Abhishek Gupta, Yingbin Liang",
     year=2019,
     where="57th Allerton Conference, arXiv 1909.13391",
-    part="abstract; the algorithm is the standard reading of it, the closed forms are derived",
+    part="abstract; the algorithm is the standard interpretation of it, the analytical models are derived",
 )
 
 DPSGD_HYBRID = Paper(
@@ -132,7 +132,7 @@ DPSGD_HYBRID = Paper(
     authors="Saad Mohamad, Hamad Alamri, Abdelhamid Bouchachia",
     year=2022,
     where="Machine Learning, arXiv 2210.02882",
-    part="abstract and introduction; the server's rule is chosen; HOGWILD! is arXiv 1106.5730",
+    part="abstract and introduction; the server's rule is our choice; HOGWILD! is arXiv 1106.5730",
 )
 
 APAM = Paper(
@@ -140,7 +140,7 @@ APAM = Paper(
     authors="Yangyang Xu, Yibo Xu, Yonggui Yan, Colin Sutcher-Shepard, Leopold Grinberg, Jie Chen",
     year=2020,
     where="arXiv 2002.09095",
-    part="algorithm 1, the distributed version; the rule as in the authors' code; the closed forms are derived",
+    part="algorithm 1, the distributed version; the rule as in the authors' code; the analytical models are derived",
 )
 
 DEAR = Paper(
@@ -148,7 +148,7 @@ DEAR = Paper(
     authors="Lin Zhang, Shaohuai Shi, Xiaowen Chu, Wei Wang, Bo Li, Chengjian Liu",
     year=2023,
     where="ICDCS 2023, arXiv 2302.12445",
-    part="abstract and the authors' code; the closed forms are derived",
+    part="abstract and the authors' code; the analytical models are derived",
 )
 
 ADASCALE = Paper(
@@ -156,7 +156,7 @@ ADASCALE = Paper(
     authors="Tyler B. Johnson, Pulkit Agrawal, Haijie Gu, Carlos Guestrin",
     year=2020,
     where="arXiv 2007.05105",
-    part="section 3 of the earlier version, which was read in full, and this abstract; `scale` as fairscale has it",
+    part="section 3 of the earlier version, which was read in full, and this abstract; `scale` as in FairScale",
 )
 
 COMM_SURVEY = Paper(
@@ -164,7 +164,7 @@ COMM_SURVEY = Paper(
     authors="Shaohuai Shi, Zhenheng Tang, Xiaowen Chu, Chengjian Liu, Wei Wang, Bo Li",
     year=2021,
     where="IEEE Network 35(3), arXiv 2005.13247",
-    part="abstract, the authors' code and their table of results; momentum correction recalled from arXiv 1712.01887",
+    part="abstract, the authors' code and their table of results; momentum correction (arXiv 1712.01887) from memory",
 )
 
 MG_WFBP = Paper(
@@ -172,7 +172,7 @@ MG_WFBP = Paper(
     authors="Shaohuai Shi, Xiaowen Chu, Bo Li",
     year=2019,
     where="arXiv 1811.11141",
-    part="by the code of the survey arXiv 2005.13247",
+    part="from the code of the survey arXiv 2005.13247",
 )
 
 GTOP_K = Paper(
@@ -180,7 +180,7 @@ GTOP_K = Paper(
     authors="Shaohuai Shi and others",
     year=2019,
     where="arXiv 1901.04359",
-    part="recalled, and by the code of the survey arXiv 2005.13247",
+    part="from memory, and from the code of the survey arXiv 2005.13247",
 )
 
 POWERSGD = Paper(
@@ -188,7 +188,7 @@ POWERSGD = Paper(
     authors="Thijs Vogels, Sai Praneeth Karimireddy, Martin Jaggi",
     year=2019,
     where="arXiv 1905.13727",
-    part="recalled, and by the authors' code, epfml/powersgd",
+    part="from memory, and from the authors' code, epfml/powersgd",
 )
 
 QSGD = Paper(
@@ -196,7 +196,7 @@ QSGD = Paper(
     authors="Dan Alistarh, Demjan Grubic, Jerry Li, Ryota Tomioka, Milan Vojnovic",
     year=2017,
     where="arXiv 1610.02132",
-    part="recalled",
+    part="from memory",
 )
 
 TERNGRAD = Paper(
@@ -204,7 +204,7 @@ TERNGRAD = Paper(
     authors="Wei Wen and others",
     year=2017,
     where="arXiv 1705.07878",
-    part="recalled",
+    part="from memory",
 )
 
 SIGN_SGD = Paper(
@@ -212,7 +212,7 @@ SIGN_SGD = Paper(
     authors="Jeremy Bernstein, Jiawei Zhao, Kamyar Azizzadenesheli, Anima Anandkumar",
     year=2018,
     where="arXiv 1810.05165",
-    part="recalled, as is error feedback, arXiv 1901.09847; also by the code of epfml/powersgd",
+    part="from memory, as is error feedback, arXiv 1901.09847; also from the code of epfml/powersgd",
 )
 
 ABS_SGD = Paper(
@@ -221,7 +221,7 @@ ABS_SGD = Paper(
     authors="Xin Zhou, Ling Chen, Houming Wu",
     year=2023,
     where="arXiv 2308.15164",
-    part="abstract; the start rule, weighting and data are our reading, the closed forms are derived",
+    part="abstract; the start rule, weighting and data are our interpretation, the analytical models are derived",
 )
 
 SPP = Paper(
@@ -229,7 +229,7 @@ SPP = Paper(
     authors="Ziyue Luo, Xiaodong Yi, Guoping Long, Shiqing Fan, Chuan Wu, Jun Yang, Wei Lin",
     year=2022,
     where="INFOCOM 2022, arXiv 2204.10562",
-    part="abstract; the algorithms are recalled, their bound was checked by numbers",
+    part="abstract; the algorithms are from memory, their bound was checked numerically",
 )
 
 GEAR_TRAINING = Paper(
@@ -246,8 +246,8 @@ SWITCHML = Paper(
     "Masoud Moshref, Dan R. K. Ports, Peter Richtarik",
     year=2021,
     where="NSDI 2021, arXiv 1903.06701",
-    part="abstract, introduction and the authors' code; algorithms 1 to 4 and the evaluation are recalled, the closed "
-    "forms derived",
+    part="abstract, introduction and the authors' code; algorithms 1 to 4 and the evaluation are from memory, the "
+    "analytical models are derived",
 )
 
 SASG = Paper(
@@ -255,5 +255,5 @@ SASG = Paper(
     authors="Xiaoge Deng, Dongsheng Li, Tao Sun, Xicheng Lu",
     year=2021,
     where="arXiv 2112.04088",
-    part="abstract; the rule for skipping is that of LASG, arXiv 2002.11360, and the outline is recalled",
+    part="abstract; the rule for skipping is that of LASG, arXiv 2002.11360, and the outline is from memory",
 )

@@ -88,7 +88,7 @@ def test_it_goes_on_where_it_was_ended(tmp_path):
         ({"strategies": ["dear", gt.DeAR()]}, "twice; leave one of them"),
         ({"batch": 3, "workers": 4}, "give a batch of 4 or more, or fewer workers"),
         ({"checkpoint_every": 5}, "checkpoint_every needs a folder to write to"),
-        ({"patience": "5 s"}, "patience is for real time"),
+        ({"timeout": "5 s"}, "timeout is for real time"),
         ({"resume": True}, "resume continues the comparison in `out`"),
     ],
 )

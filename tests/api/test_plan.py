@@ -30,6 +30,6 @@ def test_it_says_what_and_why(found, tmp_path):
 
 def test_what_is_refused():
     with pytest.raises(ConfigurationError, match="efficiency 2 is out of range"):
-        gt.plan(workload="alexnet", efficiency=2)
+        gt.plan(workload="alexnet", min_efficiency=2)
     with pytest.raises(CannotFit):
         gt.plan(workload="alexnet", cluster=made.cluster(memory="64 MiB"), workers=2, batch=200)

@@ -36,7 +36,7 @@ def test_one_run_alone_gives_the_same(found):
 
 def test_its_text_is_the_table_and_the_reasons(found):
     text = repr(found)
-    assert text.startswith("alexnet on ethernet-10g, closed form, compute model: roofline")
+    assert text.startswith("alexnet on ethernet-10g, analytical model, compute model: roofline")
     assert (
         "synchronous on ethernet-10g with 2 worker(s): network bandwidth: " in text and "trains in one process" in text
     )

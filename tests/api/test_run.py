@@ -67,7 +67,7 @@ def test_a_module_is_a_workload():
         (
             {"workers": "two", "task": "digits"},
             ConfigurationError,
-            "workers is 'two', of type str; give a whole number",
+            "workers is 'two', of type str; give an integer",
         ),
         ({"workers": 2, "task": "digits", "batch": 0}, ConfigurationError, "batch 0: a step needs at least 1 sample"),
         ({"workers": 2, "task": "digits", "cluster": 5}, ConfigurationError, "cluster is 5, of type int; give a name"),

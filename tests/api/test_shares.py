@@ -20,12 +20,12 @@ SLOW = load_cluster("ethernet-25g").model_copy(
 
 
 @pytest.mark.parametrize(
-    "strategy", ["synchronous", "fsdp", "dear", "local_sgd", "tensor_parallel:size=2", "parameter_server:servers=2"]
+    "strategy", ["synchronous", "fsdp", "dear", "local_sgd", "tensor_parallel:tp=2", "parameter_server:servers=2"]
 )
 def test_the_closed_form_is_the_simulation_and_faster_than_equal_shares(strategy):
-    workers = 4 if "size" in strategy else 3
+    workers = 4 if "tp=" in strategy else 3
     run = {"workload": "resnet18", "cluster": SLOW, "strategy": strategy, "workers": workers, "batch": 96}
-    closed, simulated = (gt.Run(**run, shares="speed").predict(simulated=way) for way in (False, True))
+    closed, simulated = (gt.Run(**run, batch_split="speed").predict(simulate=way) for way in (False, True))
     assert closed.step_time == pytest.approx(simulated.step_time, rel=0.02)
     assert closed.step_time < 0.9 * gt.Run(**run).predict().step_time
 
@@ -34,7 +34,7 @@ def test_the_losses_are_those_of_equal_shares():
     losses = []
     for shares in ("equal", "speed"):
         found = gt.compare(
-            task="digits", cluster=SLOW, strategies=["synchronous"], workers=3, batch=60, steps=4, shares=shares
+            task="digits", cluster=SLOW, strategies=["synchronous"], workers=3, batch=60, steps=4, batch_split=shares
         )
         losses.append(found.results[0].final_loss)
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
@@ -66,10 +66,10 @@ def test_batches_that_only_look_like_ours_are_refused_by_name():
 def test_a_plan_deals_by_speed_where_devices_differ():
     asked = {"workload": "alexnet", "task": None, "batch": 96, "efficiency": 0.0, "statistics": None, "compute": None}
     (slow, names), (alike, others) = (ask(cluster=SLOW, workers=workers, **asked) for workers in (3, 2))
-    assert (slow.cluster.shares, names.shares) == ("speed", "speed")
-    assert (alike.cluster.shares, others.shares) == ("equal", None)
+    assert (slow.cluster.batch_split, names.shares) == ("speed", "speed")
+    assert (alike.cluster.batch_split, others.shares) == ("equal", None)
 
 
 def test_other_ways_to_deal_are_refused():
     with pytest.raises(ConfigurationError, match="known: equal, speed"):
-        gt.Run(workload="alexnet", workers=2, shares="fair")
+        gt.Run(workload="alexnet", workers=2, batch_split="fair")

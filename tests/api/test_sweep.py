@@ -13,13 +13,13 @@ ALEXNET = {"workload": "alexnet", "cluster": "ethernet-10g"}
 @pytest.fixture(scope="module")
 def found():
     return gt.sweep(
-        {"links.rate": ["1Gbit/s", "10Gbit/s"], "workers": [2, 4]}, **ALEXNET, strategies=["dear", "single"]
+        {"links.bandwidth": ["1Gbit/s", "10Gbit/s"], "workers": [2, 4]}, **ALEXNET, strategies=["dear", "single"]
     )
 
 
 def test_points_are_predictions(found):
     assert [dict(point.at) for point in found.swept.points] == [
-        {"links.rate": rate, "ranks": workers} for rate in (1.25e8, 1.25e9) for workers in (2, 4)
+        {"links.bandwidth": rate, "ranks": workers} for rate in (1.25e8, 1.25e9) for workers in (2, 4)
     ]
     alone = gt.Run(**ALEXNET, strategy="dear", workers=4).predict()
     assert found.swept.points[-1].predictions[0].step_time == alone.step_time
@@ -27,7 +27,9 @@ def test_points_are_predictions(found):
 
 def test_it_shows_who_wins_and_what_cannot_be(found):
     text = repr(found)
-    assert text.startswith("alexnet on ethernet-10g, closed form") and "single: single trains in one process" in text
+    assert (
+        text.startswith("alexnet on ethernet-10g, analytical model") and "single: single trains in one process" in text
+    )
     assert [(one["workers"], one["strategy"], one["wins"]) for one in found.records()][:2] == [
         (2, "dear", True),
         (4, "dear", True),
@@ -35,7 +37,7 @@ def test_it_shows_who_wins_and_what_cannot_be(found):
 
 
 def test_sentences_name_arguments_and_commands_keep_their_flags():
-    shown = [Line("give --batch-per-rank"), Line("geartrain compare --batch 8", "code")]
+    shown = [Line("give --batch-per-worker"), Line("geartrain compare --batch 8", "code")]
     assert as_text(shown) == "give batch_per_worker\ngeartrain compare --batch 8"
 
 
@@ -49,10 +51,10 @@ def test_save_and_report(found, tmp_path):
     ("vary", "more", "error", "message"),
     [
         (5, {}, ConfigurationError, "vary is 5, of type int; give what varies and its values"),
-        ({"links.rate": [1, 2]}, {}, UnitError, "takes a rate with its unit"),
+        ({"links.bandwidth": [1, 2]}, {}, UnitError, "takes a rate with its unit"),
         ({"batch": [8, 16]}, {"batch": 8}, ConfigurationError, "leave out batch and batch_per_worker"),
         ({"workers": [2, 4]}, {"cluster": [load_cluster("ethernet-1g")]}, ConfigurationError, "cluster is ["),
-        ({"strategy.periods": [2, 4]}, {}, ConfigurationError, "has a setting 'periods'"),
+        ({"strategy.periods": [2, 4]}, {}, ConfigurationError, "has an option 'periods'"),
     ],
 )
 def test_what_is_refused(vary, more, error, message):

@@ -27,20 +27,26 @@ def called(capsys, *args):
 @pytest.mark.parametrize(
     ("args", "words"),
     [
-        ([*ONE, "--seed", "-1"], "--seed -1: give a whole number from 0 to 4,294,967,295"),
+        ([*ONE, "--seed", "-1"], "--seed -1: give an integer from 0 to 4,294,967,295"),
         ([*ONE, "--seed", "9" * 30], "--seed 999"),
         ([*ONE, "--steps", "9" * 30], "--steps 999"),
         ([*ONE, "--batch", "9" * 30], "999"),
-        ([*ONE, "--ranks", "9" * 30], "is not a list of whole numbers"),
-        ([*ONE, "--ranks", "1000000"], "--ranks 1000000: give a whole number from 1 to 131,072"),
+        ([*ONE, "--ranks", "9" * 30], "is not a list of integers"),
+        ([*ONE, "--ranks", "1000000"], "--ranks 1000000: give an integer from 1 to 131,072"),
         ([*ONE, "--out", ""], "--out is empty: is a shell variable not set?"),
         ([*ONE, "--out=  "], "--out is empty: is a shell variable not set?"),
         (["report", ""], "is empty: is a shell variable not set?"),
-        (["compare", "--task", "digits:hidden=1000000000000"], "hidden 1000000000000: give a whole number"),
-        (["compare", "--task", "digits:hidden=1000000000"], "models of task 'digits' with gradients need at least"),
-        (["predict", "--workload", "gpt2:length=99999999999"], "give a whole number, 1 to 2,147,483,647"),
-        (["predict", "--workload", "gpt2:length=999999999"], "would be larger than any memory"),
-        (["sweep", "--workload", "alexnet", "--vary", "ranks=1..100000000"], "--vary ranks: 100000000: give a whole"),
+        (["compare", "--task", "digits:hidden_size=1000000000000"], "hidden_size 1000000000000: give an integer"),
+        (
+            ["compare", "--task", "digits:hidden_size=1000000000"],
+            "models of task 'digits' with gradients need at least",
+        ),
+        (["predict", "--workload", "gpt2:seq_len=99999999999"], "give an integer, 1 to 2,147,483,647"),
+        (["predict", "--workload", "gpt2:seq_len=999999999"], "would be larger than any memory"),
+        (
+            ["sweep", "--workload", "alexnet", "--vary", "ranks=1..100000000"],
+            "--vary ranks: 100000000: give an integer",
+        ),
         (
             [
                 "sweep",
@@ -49,9 +55,9 @@ def called(capsys, *args):
                 "--vary",
                 "links.latency=1us..1s:999",
                 "--vary",
-                "links.rate=1MB/s..9GB/s",
+                "links.bandwidth=1MB/s..9GB/s",
             ],
-            "999 values of links.latency and 25 values of links.rate are 24,975 points",
+            "999 values of links.latency and 25 values of links.bandwidth are 24,975 points",
         ),
         ([*PREDICT, "--strategies", "parameter_server:servers=1e20"], "servers='1e20' does not fit"),
         ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], "servers=1000000000 is too large"),
@@ -59,7 +65,7 @@ def called(capsys, *args):
         ([*PREDICT, "--compute", "roofline:efficiency=nan"], "'roofline' knows 'efficiency=NUMBER'"),
         (["simulate", "--ranks", "100000", __file__], "100,000 ranks need 100,000 threads"),
         (["run", "--ranks", "100000", __file__], "100,000 ranks need 600,000 threads"),
-        (["run", "--max-restarts", "-1", __file__], "--max-restarts -1: give a whole number"),
+        (["run", "--max-restarts", "-1", __file__], "--max-restarts -1: give an integer"),
         ([*ONE, "--max-restarts", "2"], "--max-restarts 2 is for --engine real"),
         ([*ONE, "--engine", "emulated", "--cluster", FAULTS], "which engine emulated does not support"),
         (["emulate", "--cluster", FAULTS, "--ranks", "2", __file__], "which engine emulated does not support"),
@@ -75,7 +81,7 @@ CLUSTER = """
 name = "c"
 source = "s"
 nodes = [{ count = 4, devices_per_node = 1, device = "t4" }]
-topology = { kind = "star", wire = { rate = "1 Gbit/s", latency = "50 us" } }
+topology = { kind = "star", link = { bandwidth = "1 Gbit/s", latency = "50 us" } }
 """
 
 
@@ -83,7 +89,7 @@ topology = { kind = "star", wire = { rate = "1 Gbit/s", latency = "50 us" } }
     ("old", "new", "words"),
     [
         ("devices_per_node = 1", "devices_per_node = 2147483648", "less than or equal to 131072"),
-        ("count = 4", "count = 99999999999", "is not a count; give a whole number, 1 to 2,147,483,647"),
+        ("count = 4", "count = 99999999999", "is not a count; give an integer, 1 to 2,147,483,647"),
         ("1 Gbit/s", "1e-300 bit/s", "'1e-300 bit/s' is too small: a rate is zero, or from 1 bit/s"),
         ("50 us", "1e300 s", "'1e300 s' is too large: a time is zero"),
     ],

@@ -18,15 +18,15 @@ def test_a_cluster_file_is_written_and_shown(tmp_path, capsys):
     assert code == 0 and str(out) in told
     assert "all_to_all" in text and "median error 0%" in text
     found, given = load_cluster(out), load_cluster("examples/clusters/slow-office.toml")
-    assert found.topology.wire.rate == pytest.approx(given.topology.wire.goodput, rel=1e-6)
-    assert [override.node for override in found.overrides.wires] == [3]
+    assert found.topology.link.bandwidth == pytest.approx(given.topology.link.goodput, rel=1e-6)
+    assert [override.node for override in found.overrides.links] == [3]
     code, text, _ = called(capsys, "clusters", str(out), "--json")
     shown = json.loads(text)
     origins = {row["key"]: row["origin"] for row in shown["constants"]}
     assert code == 0 and all(origins.values()) and shown["measured"]["ranks"] == 4
-    assert origins["topology.wire.rate"] == origin_of("topology.wire.rate", found.origins)
+    assert origins["topology.link.bandwidth"] == origin_of("topology.link.bandwidth", found.origins)
     _, text, _ = called(capsys, "clusters", str(out))
-    assert "topology.wire.latency" in text and "measured: under a virtual clock" in text
+    assert "topology.link.latency" in text and "measured: under a virtual clock" in text
 
 
 def test_json_and_no_file(tmp_path, capsys):
@@ -46,7 +46,7 @@ def test_one_rank_is_told(capsys):
 
 def test_a_preset_is_shown_without_origins(capsys):
     code, text, _ = called(capsys, "clusters", "ethernet-10g")
-    assert code == 0 and "topology.wire.rate" in text and "source: " in text and "origin" not in text
+    assert code == 0 and "topology.link.bandwidth" in text and "source: " in text and "origin" not in text
 
 
 @pytest.mark.parametrize(
@@ -73,8 +73,8 @@ def test_files_are_not_overwritten_unasked(there, tmp_path, capsys):
     (tmp_path / there).write_text("mine", encoding="utf-8")
     more = ["--ranks", "2", "--sizes", "64 B", "--out", str(tmp_path / "found.toml")]
     code, _, told = called(capsys, *OFFICE, *more)
-    assert code == 2 and "--force" in told and (tmp_path / there).read_text(encoding="utf-8") == "mine"
-    assert called(capsys, *OFFICE, *more, "--force")[0] == 0
+    assert code == 2 and "--overwrite" in told and (tmp_path / there).read_text(encoding="utf-8") == "mine"
+    assert called(capsys, *OFFICE, *more, "--overwrite")[0] == 0
     assert load_cluster(tmp_path / "found.toml").name == "found"
 
 

@@ -57,9 +57,9 @@ def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
     lines = called(capsys, "clusters", "t4")[1].splitlines()
     assert lines[0] == 't4  a device; a cluster file names it: device = "t4"'
     assert lines[1].startswith("source: NVIDIA T4 data sheet")
-    assert ["memory_rate", "320", "GB/s"] in [line.split() for line in lines]
+    assert ["memory_bandwidth", "320", "GB/s"] in [line.split() for line in lines]
     told = json.loads(called(capsys, "clusters", "t4", "--json")[1])
-    assert {"key": "memory_rate", "value": "320 GB/s", "origin": None} in told["constants"]
+    assert {"key": "memory_bandwidth", "value": "320 GB/s", "origin": None} in told["constants"]
 
 
 def test_workload_tells_its_size(capsys):

@@ -23,7 +23,7 @@ def test_simulated_task_meets_its_closed_forms_and_leaves_its_files(capsys, tmp_
     found = cells(capsys, *flags, "--strategies", STRATEGIES)
     assert len({cell["final_loss"] for cell in found}) == 1  # two workers: the order of summation cannot differ
     for cell in found:
-        assert cell["step_time"] == pytest.approx(cell["closed_form_step_time"], rel=0.01)
+        assert cell["step_time"] == pytest.approx(cell["analytical_step_time"], rel=0.01)
         parts = cell["compute"] + cell["exposed_communication"] + cell["wait"]
         assert parts == pytest.approx(cell["step_time"], rel=1e-9)
         trace = json.loads(gzip.decompress((tmp_path / cell["out"] / "trace.json.gz").read_bytes()))

@@ -22,8 +22,8 @@ def test_every_strategy_says_rule_cost_use_and_what_its_settings_mean(name):
     told = describe(TABLE[name].kind())
     for key in ("summary", "paper", "rule", "cost", "when to use"):
         assert told[key], f"the docstring of {name} lacks: {key}"
-    unexplained = [setting for setting, words in told["settings"].items() if not words["meaning"]]
-    assert not unexplained, f"settings of {name} that `Args:` leaves out: {unexplained}"
+    unexplained = [setting for setting, words in told["options"].items() if not words["meaning"]]
+    assert not unexplained, f"options of {name} that `Args:` leaves out: {unexplained}"
 
 
 def test_all_that_a_strategy_can_need_is_told_in_words():
@@ -40,13 +40,13 @@ def test_settings_that_were_given_are_shown(capsys):
 def test_the_paper_stands_on_one_line(capsys):
     run(["strategies", "local_sgd"])
     line = capsys.readouterr().out.splitlines()[1]
-    assert line.startswith("paper: Sebastian U. Stich") and line.endswith("the default period is chosen)")
+    assert line.startswith("paper: Sebastian U. Stich") and line.endswith("the default period is our choice)")
 
 
 def test_as_json(capsys):
     run(["strategies", "synchronous:bucket_size=none", "--json"])
     told = json.loads(capsys.readouterr().out)
-    assert told["settings"]["bucket_size"]["value"] == "none"
+    assert told["options"]["bucket_size"]["value"] == "none"
     assert told["needs"] == ["lanes", "attachable"]
     assert told["lost worker"] == "restarts from checkpoint" and told["resize"] == "resumes from a checkpoint"
 

@@ -67,7 +67,7 @@ def test_words(capsys, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--task", "digits", "--efficiency", "1.2"], "--efficiency 1.2 is out of range"),
+        (["--task", "digits", "--min-efficiency", "1.2"], "--min-efficiency 1.2 is out of range"),
         (["--task", "digits", "--ranks", "0"], "needs at least 1 worker"),
         (["--task", "digits", "--ranks", "8", "--batch", "4"], "leaves some of 8 workers without a sample"),
         (["--ranks", "2"], "give either --task or --workload"),

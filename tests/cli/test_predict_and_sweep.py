@@ -17,7 +17,7 @@ DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")
 SMALL = """
 name = "small"
 source = "chosen"
-topology = { kind = "star", wire = { rate = "1 Gbit/s", latency = "1 us" } }
+topology = { kind = "star", link = { bandwidth = "1 Gbit/s", latency = "1 us" } }
 
 [[nodes]]
 count = "any"
@@ -26,7 +26,7 @@ count = "any"
 name = "d"
 flops = { fp32 = "1 TFLOP/s" }
 memory = "100 kB"
-memory_rate = "1 GB/s"
+memory_bandwidth = "1 GB/s"
 source = "chosen"
 """
 
@@ -59,7 +59,7 @@ def test_predict_json(run):
 def test_predict_text(run):
     code, out, _ = run("predict", *DIGITS, "--ranks", "2", "--strategies", "synchronous,dear", "--batch", "10")
     assert code == 0
-    assert "digits on ethernet-10g, closed form, compute model: roofline" in out
+    assert "digits on ethernet-10g, analytical model, compute model: roofline" in out
     assert "synchronous on ethernet-10g with 2 worker(s): network bandwidth: " in out
 
 
@@ -90,7 +90,7 @@ def test_predict_tells_simulated_from_closed_form(run):
     _, closed, _ = run("predict", *DIGITS, "--ranks", "2", "--json")
     _, simulated, _ = run("predict", *DIGITS, "--ranks", "2", "--simulate", "--json")
     one, other = (json.loads(text)["predictions"][0] for text in (closed, simulated))
-    assert (one["how"], other["how"]) == ("closed form", "simulated")
+    assert (one["estimator"], other["estimator"]) == ("analytical model", "simulated")
     assert other["step_time"] == pytest.approx(one["step_time"], rel=0.02)
 
 
@@ -115,9 +115,9 @@ def test_a_run_that_does_not_fit_is_code_1(run, tmp_path):
         ((), "give either --task or --workload"),
         (("--workload", "resnet5O"), "did you mean 'resnet50'"),
         (("--task", "resnet50"), "--workload resnet50"),
-        ((*DIGITS, "--batch", "8", "--batch-per-rank", "4"), "give one of them"),
+        ((*DIGITS, "--batch", "8", "--batch-per-worker", "4"), "give one of them"),
         ((*DIGITS, "--batch", "0"), "at least 1 sample"),
-        ((*DIGITS, "--ranks", "2,x"), "not a list of whole numbers"),
+        ((*DIGITS, "--ranks", "2,x"), "not a list of integers"),
         ((*DIGITS, "--ranks", "0"), "at least 1 worker"),
         ((*DIGITS, "--compute", "magic"), "compute model"),
         ((*DIGITS, "--strategies", "sync"), "strategy"),
@@ -131,13 +131,13 @@ def test_what_predict_refuses(run, words, message):
 
 def test_sweep_writes_its_files_and_says_who_wins(run, tmp_path):
     names = "synchronous,parameter_server:servers=2,dear"
-    words = ("sweep", *DIGITS, "--strategies", names, "--vary", "links.rate=1Mbit/s..100Gbit/s:6", "--ranks", "4")
+    words = ("sweep", *DIGITS, "--strategies", names, "--vary", "links.bandwidth=1Mbit/s..100Gbit/s:6", "--ranks", "4")
     code, out, err = run(*words, "--out", str(tmp_path / "out"))
     assert code == 0
     assert "index.html" in err
     files = sorted(path.name for path in (tmp_path / "out").iterdir())
     assert files == ["curves.svg", "index.html", "sweep.csv", "sweep.json"]
-    assert "digits on ethernet-10g, closed form" in out
+    assert "digits on ethernet-10g, analytical model" in out
     assert any(line.startswith("Fastest") for line in out.splitlines())
 
 
@@ -154,12 +154,12 @@ def test_sweep_json_and_a_strategy_that_cannot(run):
     ("words", "message"),
     [
         (("--vary", "ranks=2..4", "--vary", "ranks=8"), "each with another key"),
-        (("--vary", "ranks=2..4", "--vary", "batch=8", "--vary", "links.rate=1Gbit/s,2Gbit/s"), "once or twice"),
+        (("--vary", "ranks=2..4", "--vary", "batch=8", "--vary", "links.bandwidth=1Gbit/s,2Gbit/s"), "once or twice"),
         (("--vary", "batch=8..64", "--batch", "8"), "the batch is varied"),
-        (("--vary", "batch=8..64", "--vary", "batch_per_rank=1..2"), "vary one of them"),
-        (("--vary", "strategy.periods=1..4"), "has a setting 'periods'"),
-        (("--vary", "inner.rate=1Gbit/s,2Gbit/s"), "no wires inside"),
-        (("--vary", "links.rate=1..2"), "takes a rate with its unit"),
+        (("--vary", "batch=8..64", "--vary", "batch_per_worker=1..2"), "vary one of them"),
+        (("--vary", "strategy.periods=1..4"), "has an option 'periods'"),
+        (("--vary", "intra_node.bandwidth=1Gbit/s,2Gbit/s"), "no links inside"),
+        (("--vary", "links.bandwidth=1..2"), "takes a rate with its unit"),
         (("--vary", "ranks=2..4", "--cluster", "ethernet-1g,ethernet-10g"), "takes one --cluster"),
     ],
 )

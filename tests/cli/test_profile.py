@@ -35,7 +35,7 @@ def test_a_trace_becomes_a_profile(tmp_path, trace, capsys):
     launch = model.launches(Work("aten.add.Tensor", 256.0, 3072.0, key=("aten.add.Tensor", (), ())), DEVICE)[0]
     assert (launch.host, launch.device) == (pytest.approx(34e-6), pytest.approx(12e-6))
     again = run(capsys, "--profile", out, "--trace", trace, "--device", "h100-sxm5")
-    assert again[0] == 2 and "--force" in again[2]
+    assert again[0] == 2 and "--overwrite" in again[2]
 
 
 @pytest.mark.parametrize(

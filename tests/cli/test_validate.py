@@ -15,22 +15,22 @@ GRID = """
 factor = 0.001
 host_busy = 2.0
 
-[bars]
+[thresholds]
 median = 2.0
 worst = 2.0
 
 [[task]]
 task = "digits"
-samples = 2
+batch_per_worker = 2
 flops = "100 MFLOP/s"
-memory_rate = "1 GB/s"
+memory_bandwidth = "1 GB/s"
 
 [[grid]]
 name = "tiny"
 tasks = ["digits"]
 strategies = ["synchronous"]
 workers = [2]
-rates = ["100 Mbit/s"]
+bandwidths = ["100 Mbit/s"]
 steps = 3
 quick = true
 """
@@ -113,7 +113,7 @@ def test_a_tiny_cell_all_the_way_through(capsys, tmp_path, files):
     # A ring of two sends half the gradients, twice, over each wire.
     assert cell["bandwidth_term"] == pytest.approx(4 * 38_282 / (100e6 / 8 * 1448 / 1538), rel=1e-6)
     assert 0 < cell["small_collective"] < 1 and 0 < cell["host_busy"] <= 1
-    assert [bar["met"] for bar in printed["sections"]["emulated"]["details"]["bars"]] == [True] * 5
+    assert [bar["met"] for bar in printed["sections"]["emulated"]["details"]["thresholds"]] == [True] * 5
     assert "1/1 tiny: synchronous" in captured.err and "left" in captured.err
 
     assert validate("--quick", "--only", "emulated", "--files", files, "--resume", out) == 0

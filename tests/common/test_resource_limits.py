@@ -48,7 +48,7 @@ def test_groups_of_processes_have_limits_of_their_own(monkeypatch):
 def test_whole_numbers_have_a_range():
     check_whole("--steps", 5)
     for value in (0, -1, 2**31, 10**30):
-        with pytest.raises(ConfigurationError, match=r"--steps -?\d+: give a whole number from 1 to 2,147,483,647"):
+        with pytest.raises(ConfigurationError, match=r"--steps -?\d+: give an integer from 1 to 2,147,483,647"):
             check_whole("--steps", value)
     with pytest.raises(ConfigurationError, match="131,072"):
         check_ranks(MOST_RANKS + 1, simulated=True)

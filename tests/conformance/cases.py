@@ -21,7 +21,10 @@ VARIANTS = {
         "synchronous:overlap=false,bucket_size=none,exchange=tree",
         "synchronous:bucket_size=none,exchange=hierarchical",
     ],
-    "abs_sgd": ["abs_sgd:micro_batch=16,most=2", "abs_sgd:micro_batch=1,least=2,most=4"],
+    "abs_sgd": [
+        "abs_sgd:microbatch_size=16,max_microbatches=2",
+        "abs_sgd:microbatch_size=1,min_microbatches=2,max_microbatches=4",
+    ],
     "adascale": [
         "adascale",
         "adascale:exchange=ring,bucket_size=64B",
@@ -30,28 +33,28 @@ VARIANTS = {
     "fsdp": [
         "fsdp",
         "fsdp:reshard_after_forward=false",
-        "fsdp:shard=2,prefetch=2",  # precision: in the tests of its card
+        "fsdp:dp_shard=2,prefetch=2",  # precision: in the tests of its card
     ],
-    "tensor_parallel": ["tensor_parallel", "tensor_parallel:size=2"],
+    "tensor_parallel": ["tensor_parallel", "tensor_parallel:tp=2"],
     "pipeline": [
         "pipeline",
-        "pipeline:stages=2,micro_batches=4,schedule=gpipe",
-        "pipeline:stages=1,micro_batches=2",  # interleaved and zero_bubble: in the tests of its card
+        "pipeline:pp=2,num_microbatches=4,schedule=gpipe",
+        "pipeline:pp=1,num_microbatches=2",  # interleaved and zero_bubble: in the tests of its card
     ],
     "parameter_server": [
         "parameter_server",
         "parameter_server:servers=2",
         "parameter_server:servers=2,placement=colocated,overlap=true",
-        "parameter_server:servers=3,shard=tensors",
-        "parameter_server:servers=2,shard=tensors,overlap=true",
-        "parameter_server:servers=2,part_size=100B",
-        "parameter_server:servers=2,part_size=100B,overlap=true",
+        "parameter_server:servers=3,partition=tensors",
+        "parameter_server:servers=2,partition=tensors,overlap=true",
+        "parameter_server:servers=2,chunk_size=100B",
+        "parameter_server:servers=2,chunk_size=100B,overlap=true",
     ],
     "pbox": [
         "pbox",
-        "pbox:cards=2,chunk_size=100B",
+        "pbox:nics=2,chunk_size=100B",
         "pbox:racks=2,chunk_size=100B",
-        "pbox:racks=2,cards=2,chunk_size=none,overlap=false",
+        "pbox:racks=2,nics=2,chunk_size=none,overlap=false",
         "pbox:racks=3,chunk_size=64B,placement=colocated",
     ],
     "peer_to_peer": [
@@ -62,22 +65,22 @@ VARIANTS = {
     ],
     "dear": [
         "dear",
-        "dear:neighbours=1",
-        "dear:neighbours=2,exchange=ring",
-        "dear:threshold=60B,exchange=ring",
-        "dear:threshold=1MB,tune=true",  # exchange=measured: in the tests of its card
+        "dear:modules_per_bucket=1",
+        "dear:modules_per_bucket=2,exchange=ring",
+        "dear:bucket_size=60B,exchange=ring",
+        "dear:bucket_size=1MB,tune=true",  # exchange=measured: in the tests of its card
     ],
-    "local_sgd": ["local_sgd:period=2", "local_sgd:period=1", "local_sgd:period=3,switch=2,weights=equal"],
+    "local_sgd": ["local_sgd:period=2", "local_sgd:period=1", "local_sgd:period=3,warmup=2,weights=equal"],
     "cocod_sgd": ["cocod_sgd:period=2", "cocod_sgd:period=1"],  # sampling=proportional: in the tests of its card
     "pipe_sgd": ["pipe_sgd"],
     "dasgd": [
         "dasgd:period=2",
-        "dasgd:period=3,delay=3,kept=0.5",
-        "dasgd:period=1,delay=0,kept=0.0",
-        "dasgd:period=3,delay=2,kept=0.5,merge=displacement",
+        "dasgd:period=3,delay=3,local_weight=0.5",
+        "dasgd:period=1,delay=0,local_weight=0.0",
+        "dasgd:period=3,delay=2,local_weight=0.5,merge=displacement",
     ],
     "daso": ["daso:period=2", "daso:period=3,delay=2,warmup=1", "daso:period=2,delay=2,bucket_size=none"],
-    "diloco": ["diloco:period=10", "diloco:period=3,outer_lr=0.5,momentum=0.25"],
+    "diloco": ["diloco:period=10", "diloco:period=3,outer_lr=0.5,outer_momentum=0.25"],
     "dreamddp": [
         "dreamddp:period=2",
         "dreamddp:period=3,schedule=searched",
@@ -86,7 +89,7 @@ VARIANTS = {
     ],
     "kaldi_ng_sgd": [
         "kaldi_ng_sgd:period=2",
-        "kaldi_ng_sgd:period=3,natural=false",
+        "kaldi_ng_sgd:period=3,natural_gradient=false",
     ],  # seconds: in the tests of its card
     "dpsgd": [
         "dpsgd",
@@ -95,7 +98,7 @@ VARIANTS = {
         "dpsgd:graph=uniform,hierarchical=true",
     ],
     "dpsgd_hybrid": ["dpsgd_hybrid", "dpsgd_hybrid:period=1"],
-    "gossipfl": ["gossipfl:density=0.5", "gossipfl:density=0.3,order=combine_then_adapt,fast=1.0,window=1"],
+    "gossipfl": ["gossipfl:density=0.5", "gossipfl:density=0.3,order=combine_then_adapt,fast_fraction=1.0,window=1"],
     "adpsgd": [
         "adpsgd",
         "adpsgd:graph=ring,averages_per_step=1,steps_per_average=1",
@@ -108,15 +111,15 @@ VARIANTS = {
     ],  # delays that are found out: in the tests of its card
     "async_sgd": [
         "async_sgd",
-        "async_sgd:step=constant",
-        "async_sgd:max_staleness=2,late=block,step=constant",
-        "async_sgd:max_staleness=1,step=per_update",
-        "async_sgd:gather=2,max_staleness=0,step=decaying",
-        "async_sgd:gather=none",
+        "async_sgd:lr_schedule=constant",
+        "async_sgd:max_staleness=2,on_stale=block,lr_schedule=constant",
+        "async_sgd:max_staleness=1,lr_schedule=per_update",
+        "async_sgd:grads_per_update=2,max_staleness=0,lr_schedule=decaying",
+        "async_sgd:grads_per_update=none",
     ],
     "apam": [
         "apam",
-        "apam:rule=adam,step=inverse_root,weight_decay=0.01",
+        "apam:rule=adam,lr_schedule=inverse_root,weight_decay=0.01",
         "apam:rule=momentum,bias_correction=false",
         "apam:rule=sgd",
         "apam:max_delay=3",
@@ -138,18 +141,18 @@ VARIANTS = {
         "powersgd:rank=1,min_ratio=0.0,bucket_size=64B",
         "powersgd:rank=3,min_ratio=0.0,warm_start=false,error_feedback=false,overlap=false",
     ],
-    "qsgd": ["qsgd", "qsgd:levels=127,block=4,bucket_size=64B", "qsgd:levels=1,overlap=false"],
+    "qsgd": ["qsgd", "qsgd:levels=127,block_size=4,bucket_size=64B", "qsgd:levels=1,overlap=false"],
     "terngrad": ["terngrad", "terngrad:scaler=own,bucket_size=64B", "terngrad:bucket_size=1B,overlap=false"],
     "spp": [
-        "spp:stages=2",
+        "spp:pp=2",
         "spp",
-        "spp:stages=1,idle=false,micro_batches=1",
-        "spp:stages=2,idle=false,schedule=gpipe,micro_batches=2,ordering=given",
-        "spp:stages=2,schedule=1f1b,replicate=false",  # schedule=interleaved: in the tests of its card
+        "spp:pp=1,allow_idle=false,num_microbatches=1",
+        "spp:pp=2,allow_idle=false,schedule=gpipe,num_microbatches=2,device_order=given",
+        "spp:pp=2,schedule=1f1b,replicate=false",  # schedule=interleaved: in the tests of its card
     ],
     "gear": [
         "gear",
-        "gear:cuts=1,speeds=1-4,replay=1,max_scale=2",
+        "gear:split_points=1,speeds=1-4,replay=1,max_scale=2",
         "gear:gears=3,speeds=4-2-1,stash=false",
         "gear:speeds=3-1",
         "gear:gears=3,speeds=1-0-3,workers=1-1-1",  # measured settings, mode=free: in the tests of its card
@@ -157,7 +160,7 @@ VARIANTS = {
     "switchml": [
         "switchml",
         "switchml:payload=8B,slots=3,burst=2,bucket_size=64B",
-        "switchml:payload=16B,factor=65536.0,slots=2,burst=1,overlap=false",
+        "switchml:payload=16B,scale=65536.0,slots=2,burst=1,overlap=false",
     ],
     "sign_sgd": ["sign_sgd:kind=majority,overlap=false", "sign_sgd", "sign_sgd:bucket_size=64B"],
 }
@@ -182,7 +185,7 @@ EXCEPT = {
     "pipeline": {
         "not_finite": "a loss of its own has the last stage alone; tested apart",
         "same_history": "PyTorch's schedules exchange a number before their first step, after a resumption too",
-        "meta": "PyTorch's schedules look at numbers as they warm up, so that on shapes others run; tested apart",
+        "meta": "PyTorch's schedules look at numbers as they warm up, so that on meta tensors others run; tested apart",
     },
     "tensor_parallel": {"not_finite": "workers of a group have the same samples, so none has a loss of its own"},
     "switchml": {"one_process": "sums are of 32-bit integers, too coarse for its bound in float64; tested apart"},
@@ -194,22 +197,22 @@ STEPS = {"abs_sgd": 300, "dpsgd_hybrid": 300, "pipe_sgd": 300}
 
 # On real processes one setting of each kind is enough: the numbers are checked on the simulated engine.
 REAL_VARIANTS = [
-    "async_sgd:gather=none",
+    "async_sgd:grads_per_update=none",
     "synchronous:bucket_size=64B",
     "synchronous:bucket_size=64B,exchange=ring",
     "synchronous:bucket_size=64B,exchange=halving_doubling",
-    "parameter_server:servers=2,shard=tensors,overlap=true",
+    "parameter_server:servers=2,partition=tensors,overlap=true",
     "pbox:racks=2,chunk_size=64B",
     "peer_to_peer",
     "peer_to_peer:kind=broadcast,sends=all_at_once",
-    "dear:neighbours=1",
+    "dear:modules_per_bucket=1",
     "dpsgd:graph=exponential",
     "top_k:density=0.2,bucket_size=64B",
     "gtop_k:density=0.2,bucket_size=64B",
     "sasg:density=0.3,delay=2",
     "sign_sgd:bucket_size=64B",
     "switchml:payload=16B,slots=4,timeout=30.0",  # a shorter one would send again what a busy host holds up
-    "spp:stages=2,schedule=1f1b,replicate=false",
+    "spp:pp=2,schedule=1f1b,replicate=false",
     "fsdp",
     "tensor_parallel",
     "pipeline",

@@ -94,7 +94,7 @@ def test_it_is_compared_and_reported(run, tmp_path):
     command = "compare --task digits --strategies synchronous,gathered --cluster ethernet-1g --ranks 2 --steps 2 --json"
     plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))
     assert gathered["final_loss"] == plain["final_loss"]
-    assert gathered["closed_form_step_time"] is None
+    assert gathered["analytical_step_time"] is None
     run("report", tmp_path / "run")
     assert "gathered" in (tmp_path / "run" / "report.html").read_text()
 
@@ -102,7 +102,7 @@ def test_it_is_compared_and_reported(run, tmp_path):
 def test_its_steps_are_predicted_by_simulation_and_planned(run):
     asked = "--task digits --strategies synchronous,gathered --cluster ethernet-10g --ranks 4 --json"
     plain, gathered = json.loads(run("predict " + asked))["predictions"]
-    assert (plain["how"], gathered["how"]) == ("closed form", "simulated")
+    assert (plain["estimator"], gathered["estimator"]) == ("analytical model", "simulated")
     assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)
     assert gathered["step_time"] > plain["step_time"]
     found = plan(made.ask(batch=8))

@@ -138,7 +138,7 @@ def test_another_number_of_workers_is_refused_where_it_means_nothing(tmp_path):
     train("single", tmp_path, 2, workers=1)
     strategy = parse("single")
     run = Training(strategy=strategy, task=Curve(), steps=4, batch=12).identity(0)
-    with pytest.raises(ConfigurationError, match=r"saved by 1 worker\(s\), and single cannot go on from it with 2"):
+    with pytest.raises(ConfigurationError, match=r"saved by 1 worker\(s\), and single cannot resume from it with 2"):
         read_info(latest(tmp_path)).check(run, strategy, 2, 0)
 
 

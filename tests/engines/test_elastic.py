@@ -35,7 +35,7 @@ def middle(text, share=0.6, workers=3):
 def test_a_restart_goes_on_from_the_checkpoint_with_the_same_numbers():
     """The machine is back before training begins again, so all that differs is time."""
     calm, when = run("synchronous"), middle("synchronous")
-    record = run("synchronous", PlannedEvent(at=when, node=1, does="dies for 1 ms"))
+    record = run("synchronous", PlannedEvent(at=when, node=1, action="dies for 1 ms"))
     assert [result["losses"] for result in record.results] == [result["losses"] for result in calm.results]
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.why) == (10, 3, "node-1 died")
@@ -48,7 +48,7 @@ def test_a_restart_goes_on_from_the_checkpoint_with_the_same_numbers():
 
 def test_before_the_first_checkpoint_training_begins_anew():
     when = middle("synchronous", 0.2)
-    record = run("synchronous", PlannedEvent(at=when, node=1, does="dies"))
+    record = run("synchronous", PlannedEvent(at=when, node=1, action="dies"))
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.lost_work) == (0, 2, pytest.approx(when))
     assert len(split(record).finished()) == STEPS
@@ -56,16 +56,16 @@ def test_before_the_first_checkpoint_training_begins_anew():
 
 def test_a_method_that_cannot_go_on_with_fewer_waits_for_the_machine():
     when = middle("single", workers=1)
-    record = run("single", PlannedEvent(at=when, node=0, does="dies for 50 ms"), workers=1)
+    record = run("single", PlannedEvent(at=when, node=0, action="dies for 50 ms"), workers=1)
     (restart,) = record.restarts
     assert restart.resumed == pytest.approx(when + 0.05 + RESTART)
     with pytest.raises(RankFailed, match="node-0 will not all come back"):
-        run("single", PlannedEvent(at=when, node=0, does="dies"), workers=1)
+        run("single", PlannedEvent(at=when, node=0, action="dies"), workers=1)
 
 
 @pytest.mark.parametrize("does", ["leaves", "joins"])
 def test_who_leaves_or_joins_costs_no_work(does):
-    record = run("synchronous", PlannedEvent(at=middle("synchronous", 0.3), node=2, does=does))
+    record = run("synchronous", PlannedEvent(at=middle("synchronous", 0.3), node=2, action=does))
     (restart,) = record.restarts
     assert restart.lost_work == 0 and restart.workers == (2 if does == "leaves" else 3)
     assert len(split(record).finished()) == STEPS
@@ -74,7 +74,7 @@ def test_who_leaves_or_joins_costs_no_work(does):
 @pytest.mark.parametrize("text", ["async_sgd", "apam", "adpsgd", "local_sgd", "cocod_sgd", "dasgd", "diloco:period=5"])
 @pytest.mark.parametrize("node", [0, 2])
 def test_the_others_go_on_where_a_method_survives(text, node):
-    record = run(text, PlannedEvent(at=middle(text, 0.3), node=node, does="dies"))
+    record = run(text, PlannedEvent(at=middle(text, 0.3), node=node, action="dies"))
     assert not record.restarts and list(record.lost) == [node]
     left = [result for rank, result in enumerate(record.results[:3]) if rank != node]
     assert record.results[node] is None
@@ -83,7 +83,7 @@ def test_the_others_go_on_where_a_method_survives(text, node):
 
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd"])
 def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
-    event = PlannedEvent(at=middle(text, 0.3), node=0, does="dies")
+    event = PlannedEvent(at=middle(text, 0.3), node=0, action="dies")
     record = run(text, event, task=Digits(), targets=Targets(evaluate_every=STEPS))
     assert record.results[1]["metric"]["accuracy"] > 0 and not record.results[2]["metric"]
 
@@ -91,7 +91,7 @@ def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd", "local_sgd"])
 def test_a_lost_worker_comes_back_with_the_state_of_a_peer(text):
     when = middle(text, 0.2)
-    event = PlannedEvent(at=when, node=1, does=f"dies for {when!r} s")
+    event = PlannedEvent(at=when, node=1, action=f"dies for {when!r} s")
     record = run(text, event, steps=4 * STEPS)
     (restart,) = record.restarts
     assert (restart.workers, restart.lost_work, restart.why) == (3, 0, "node-1 joined")
@@ -102,10 +102,10 @@ def test_a_lost_worker_comes_back_with_the_state_of_a_peer(text):
 
 def test_machines_that_die_faster_than_checkpoints_are_made_end_the_run():
     with pytest.raises(RankFailed, match="times again with step 0"):
-        run("synchronous", PlannedEvent(every=middle("synchronous", 0.05), node="all", does="dies for 1 us"))
+        run("synchronous", PlannedEvent(every=middle("synchronous", 0.05), node="all", action="dies for 1 us"))
 
 
 def test_a_program_that_saves_nothing_ends_with_its_machine():
-    cluster = CLUSTER.model_copy(update={"events": (PlannedEvent(at=0.5, node=1, does="dies"),)})
+    cluster = CLUSTER.model_copy(update={"events": (PlannedEvent(at=0.5, node=1, action="dies"),)})
     with pytest.raises(RankFailed, match=r"node-1, the machine of rank 1, dies at t = 500 ms"):
         SimulatedEngine().run(lambda ctx: ctx.clock.sleep(1.0), cluster, workers=2)

@@ -161,14 +161,14 @@ def _judge(fault: Fault, record: RunRecord | None, error: RunError | None) -> st
     if fault.harmless:
         assert error is None and record is not None, error
         assert [len(result["losses"]) for result in record.results[:WORKERS]] == [STEPS] * WORKERS
-        return "goes on"
+        return "continues"
     if fault.parent:
         assert record is not None and re.search(fault.says, record.interrupted or ""), (record, error)
         return "ends"
     if record is not None:
         assert re.search(fault.says, record.lost.get(RANK, "")), record.lost
         assert len(record.results[0]["losses"]) == STEPS
-        return "goes on without it"
+        return "continues without it"
     assert re.search(fault.says, str(error)), error
     assert fault.everybody or error.rank == RANK, error
     return "ends"

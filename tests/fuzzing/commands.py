@@ -38,22 +38,23 @@ def small(width=8, depth=2):
     return Model(module=module, inputs=[torch.empty(1, width)], loss=lambda out: out.mean())
 """
 STRATEGIES = (
-    "synchronous:overlap=false,bucket_size=25MiB,dear:threshold=25MiB",
+    "synchronous:overlap=false,bucket_size=25MiB,dear:bucket_size=25MiB",
     "parameter_server:servers=4,placement=colocated,peer_to_peer:kind=broadcast,sends=all_at_once",
-    "adascale:scale=1000,accumulate=2,local_sgd:period=4,switch=10,dasgd:period=4,delay=1",
-    "diloco:period=8,outer_lr=0.7,momentum=0.9,dpsgd:graph=exponential,consensus_every=10,adpsgd:graph=ring",
-    "compressed:codec=top_k,exchange=gather_sum,density=0.01,powersgd:rank=4,qsgd:levels=7,block=512",
-    "switchml:payload=256,slots=64,loss=0.01,async_sgd:gather=2,max_staleness=4,mg_wfbp,gtop_k:density=0.001",
+    "adascale:scale=1000,num_microbatches=2,local_sgd:period=4,warmup=10,dasgd:period=4,delay=1",
+    "diloco:period=8,outer_lr=0.7,outer_momentum=0.9,dpsgd:graph=exponential,consensus_every=10,adpsgd:graph=ring",
+    "compressed:codec=top_k,exchange=gather_sum,density=0.01,powersgd:rank=4,qsgd:levels=7,block_size=512",
+    "switchml:payload=256,slots=64,packet_loss=0.01,async_sgd:grads_per_update=2,max_staleness=4,"
+    "mg_wfbp,gtop_k:density=0.001",
 )
 COMPUTE = ("roofline:efficiency=0.5", "constant:10 us", "profile:v100", "table:times.json", "profile:device.json")
 VARIED = (
-    "links.rate=1Gbit/s..100Gbit/s:5",
+    "links.bandwidth=1Gbit/s..100Gbit/s:5",
     "links.latency=0us..1ms:4",
     "ranks=2..8",
     "batch=32,64,128",
     "strategy.bucket_size=1MiB..64MiB:3",
     "device.memory=16GiB,80GiB",
-    "topology.wire.rate=1Gbit/s,10Gbit/s",
+    "topology.link.bandwidth=1Gbit/s,10Gbit/s",
 )
 
 
@@ -88,7 +89,7 @@ def cluster(random, folder):
 
 def device(random, folder):
     text = 'name = "c"\nsource = "s"\n[[nodes]]\ncount = 4\ndevice = "device.toml"\n'
-    text += '[topology]\nkind = "star"\nwire = { rate = "1 Gbit/s", latency = "50 us" }\n'
+    text += '[topology]\nkind = "star"\nlink = { bandwidth = "1 Gbit/s", latency = "50 us" }\n'
     path = Path(_device(random, folder))
     (folder / "cluster.toml").write_text(text.replace("device.toml", str(path)))
     return ["clusters", str(folder / "cluster.toml")]
@@ -120,7 +121,7 @@ def numbers(random, folder):
 
 def workload(random, folder):
     settings = random.choice(
-        ("width=16,depth=1", "dtype=bf16,checkpointing=blocks", "optimizer=adamw,dtype=bf16_mixed")
+        ("width=16,depth=1", "dtype=bf16,activation_checkpoint=blocks", "optimizer=adamw,dtype=bf16_mixed")
     )
     return ["predict", "--workload", mutations.text(random, f"{_model(folder)}:{settings}"), "--ranks", "1"]
 
@@ -185,7 +186,7 @@ def trace(random, folder):
     events += [event("cudaLaunchKernel", 100 * i + 5, 3, "cuda_runtime", correlation=i) for i in range(4)]
     events += [event("gemm", 100 * i + 9, 8, "kernel", correlation=i) for i in range(4)]
     (folder / "trace.json").write_text(mutations.data(random, {"traceEvents": events}), encoding="utf-8")
-    wanted = ["--trace", str(folder / "trace.json"), "--device", "t4", "--force"]
+    wanted = ["--trace", str(folder / "trace.json"), "--device", "t4", "--overwrite"]
     return ["calibrate", "--profile", str(folder / "made.json"), *wanted]
 
 
@@ -235,7 +236,7 @@ def report(random, folder):
 
 
 def plan(random, folder):
-    text = "--ranks 2 --batch 8 --efficiency 0.5 --cluster ethernet-1g"
+    text = "--ranks 2 --batch 8 --min-efficiency 0.5 --cluster ethernet-1g"
     flags = _modest(lambda: mutations.text(random, text), r"--ranks (\d+)", 99)
     return ["plan", "--workload", _model(folder), *flags.split(" ")]
 

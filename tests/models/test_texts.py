@@ -90,9 +90,9 @@ def config_file(folder, kind, **more):
 def test_a_text_is_a_name_and_settings():
     assert split("gpt2") == ("gpt2", Settings())
     assert split("a/b.py:f:width=3,dtype=bf16") == ("a/b.py:f", Settings(dtype="bf16", own={"width": 3}))
-    assert split("x:checkpointing=all,optimizer=sgd, a = 0.5 ,b=true,c=word") == (
+    assert split("x:activation_checkpoint=all,optimizer=sgd, a = 0.5 ,b=true,c=word") == (
         "x",
-        Settings(checkpointing="all", optimizer="sgd", own={"a": 0.5, "b": True, "c": "word"}),
+        Settings(activation_checkpoint="all", optimizer="sgd", own={"a": 0.5, "b": True, "c": "word"}),
     )
 
 
@@ -100,20 +100,20 @@ def test_a_text_is_a_name_and_settings():
     ("text", "error", "says"),
     [
         (
-            "gpt2:length=8,length=9",
+            "gpt2:seq_len=8,seq_len=9",
             ConfigurationError,
-            "'length' is given twice in 'gpt2:length=8,length=9'",
+            "'seq_len' is given twice in 'gpt2:seq_len=8,seq_len=9'",
         ),
-        ("gpt2:length=", ConfigurationError, "'length=' in 'gpt2:length=' is not a setting"),
-        ("gpt2:length=-1", ConfigurationError, "gpt2: length=-1 does not fit; give a whole number, 1 to 2,147,483,647"),
-        ("gpt2:lenght=8", UnknownName, "no setting of workload 'gpt2' is called 'lenght'; did you mean 'length'"),
+        ("gpt2:seq_len=", ConfigurationError, "'seq_len=' in 'gpt2:seq_len=' is not an option"),
+        ("gpt2:seq_len=-1", ConfigurationError, "gpt2: seq_len=-1 does not fit; give an integer, 1 to 2,147,483,647"),
+        ("gpt2:seq_lne=8", UnknownName, "no option of workload 'gpt2' is called 'seq_lne'; did you mean 'seq_len'"),
         ("gpt2:dtype=bf61", UnknownName, "no dtype of a workload is called 'bf61'; did you mean 'bf16'"),
         ("gpt2:attention=fuse", UnknownName, "no attention of workload 'gpt2' is called 'fuse'; did you mean 'fused'"),
         ("dlrm:skew=much", ConfigurationError, "dlrm: skew='much' does not fit; give a number, zero or more"),
         (
-            "alexnet:checkpointing=blocks",
+            "alexnet:activation_checkpoint=blocks",
             ConfigurationError,
-            "alexnet:checkpointing=blocks has no blocks to checkpoint",
+            "alexnet:activation_checkpoint=blocks has no blocks to checkpoint",
         ),
         ("absent.py:f", TaskError, "there is no file 'absent.py' to take the model 'f' from"),
         ("hf:absent.json", TaskError, "cannot read configuration 'absent.json'"),
@@ -149,7 +149,7 @@ def test_optimizers_and_types_of_a_preset():
 
 @pytest.mark.parametrize("kind", TINY)
 def test_configurations_by_file(kind, workdir):
-    workload = get_workload(f"hf:{config_file(workdir, kind).name}:length=6")
+    workload = get_workload(f"hf:{config_file(workdir, kind).name}:seq_len=6")
     assert workload.num_parameters == COUNTS[kind]
     assert workload.source.startswith("config.json") and workload.optimizer_state == pytest.approx(2, abs=0.1)
 
@@ -162,7 +162,7 @@ def test_a_changed_file_is_read_again(workdir):
 
 
 def test_compare_goes_through_the_motions_of_a_text(workdir, capsys):
-    text = f"hf:{config_file(workdir, 'llama').name}:length=6,dtype=bf16_mixed,checkpointing=blocks"
+    text = f"hf:{config_file(workdir, 'llama').name}:seq_len=6,dtype=bf16_mixed,activation_checkpoint=blocks"
     words = ["compare", "--workload", text, "--cluster", "dgx-a100", "--ranks", "2", "--strategies", "synchronous"]
     with pytest.raises(SystemExit) as left:
         main([*words, "--json"])
@@ -183,7 +183,7 @@ def test_known_configurations_are_whole(name):
     from geartrain.models.hf import _preset
 
     preset = _preset(KNOWN[name].config, name)
-    own = of_their_kind(name, {"length": 8}, preset.settings)
+    own = of_their_kind(name, {"seq_len": 8}, preset.settings)
     with torch.device("meta"):
         assert sum(p.numel() for p in preset.model(**own).parameters()) == KNOWN[name].num_parameters
 
@@ -250,7 +250,7 @@ def test_with_transformers(monkeypatch):
             AutoModelForCausalLM=SimpleNamespace(from_config=from_config),
         ),
     )
-    workload = get_workload("hf:somebody/tiny:length=5,dtype=bf16")
+    workload = get_workload("hf:somebody/tiny:seq_len=5,dtype=bf16")
     assert asked == [("somebody/tiny", {"local_files_only": True, "trust_remote_code": False})]
     assert (workload.num_parameters, workload.dtype) == (2 * 37 * 8 + 37, "bf16")
     with pytest.raises(UnknownName, match="no cached configuration of transformers is called 'somebody/tony'"):

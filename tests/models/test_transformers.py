@@ -15,12 +15,19 @@ from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, Turn, llama
 from geartrain.models.zoo.t5 import T5, Attention, T5Size, _buckets
 
-SMALL_LLAMA = {"width": 8, "depth": 2, "num_heads": 2, "inner": 12, "vocabulary": 11, "length": 6}
+SMALL_LLAMA = {
+    "hidden_size": 8,
+    "num_layers": 2,
+    "num_heads": 2,
+    "intermediate_size": 12,
+    "vocab_size": 11,
+    "seq_len": 6,
+}
 WORDS = torch.tensor([[3, 1, 4, 1, 5, 9]])
 
 
 def small_gpt2(**more):
-    return gpt2(GPT2Size(width=8, depth=2, num_heads=2, vocabulary=11, length=6, dropout=0.0, **more))
+    return gpt2(GPT2Size(hidden_size=8, num_layers=2, num_heads=2, vocab_size=11, seq_len=6, dropout=0.0, **more))
 
 
 def small_llama(**more):
@@ -36,7 +43,7 @@ def seeded():
 
 @pytest.mark.parametrize("length", [None, 6])
 def test_attention_equals_torchs(length):
-    attention, x = SelfAttention(8, 2, length=length), torch.randn(3, 5, 8)
+    attention, x = SelfAttention(8, 2, seq_len=length), torch.randn(3, 5, 8)
     q, k, v = (
         part(x).unflatten(-1, (2, 4)).transpose(1, 2) for part in (attention.query, attention.key, attention.value)
     )
@@ -47,7 +54,7 @@ def test_attention_equals_torchs(length):
 
 @pytest.mark.parametrize("length", [None, 5])
 def test_fused_attention_is_the_same(length):
-    explicit, fused = (SelfAttention(8, 4, length=length, num_groups=2, fused=fused) for fused in (False, True))
+    explicit, fused = (SelfAttention(8, 4, seq_len=length, num_kv_heads=2, fused=fused) for fused in (False, True))
     fused.load_state_dict(explicit.state_dict())
     x = torch.randn(3, 5, 8)
     torch.testing.assert_close(explicit(x), fused(x))
@@ -55,7 +62,7 @@ def test_fused_attention_is_the_same(length):
 
 def test_groups_of_heads_share_keys_and_values():
     """With the weights of two groups repeated for four heads, all heads of their own come to the same."""
-    groups, heads = SelfAttention(8, 4, num_groups=2), SelfAttention(8, 4)
+    groups, heads = SelfAttention(8, 4, num_kv_heads=2), SelfAttention(8, 4)
     weights = groups.state_dict()
     for name in ("key.weight", "key.bias", "value.weight", "value.bias"):
         weights[name] = weights[name].unflatten(0, (2, 2)).repeat_interleave(2, dim=0).flatten(0, 1)
@@ -67,7 +74,7 @@ def test_groups_of_heads_share_keys_and_values():
 def test_fused_attention_keeps_and_moves_no_scores():
     """Of what length squared grows with, only the FLOP are left: 4 and 8 of products, 2 that backward repeats."""
     length, width, depth = 64, 16, 2
-    shape = {"width": width, "length": length}
+    shape = {"hidden_size": width, "seq_len": length}
     explicit = traced(lambda: small_llama(**shape), length)
     fused = traced(lambda: small_llama(**shape, fused=True), length)
     # Of two heads the sum of each row instead of the row.
@@ -118,7 +125,7 @@ def test_a_later_token_changes_no_earlier_score(make):
 
 
 def test_bert_sees_all_tokens():
-    model, other = bert(8, 2, 2, vocabulary=11, length=6).eval(), WORDS.clone()
+    model, other = bert(8, 2, 2, vocab_size=11, seq_len=6).eval(), WORDS.clone()
     other[0, 5] = 2
     assert model(WORDS).shape == (1, 8)
     assert not torch.equal(model(WORDS), model(other))
@@ -136,19 +143,21 @@ def test_turned_products_depend_on_the_distance():
 
 
 def test_a_tied_head_is_the_embedding():
-    tied, untied = small_gpt2(), small_gpt2(tied=False)
+    tied, untied = small_gpt2(), small_gpt2(tie_embeddings=False)
     assert tied.head.weight is tied.embedding.token.weight
     numels = [sum(p.numel() for p in model.parameters()) for model in (tied, untied)]
     assert numels[1] - numels[0] == 11 * 8
 
 
 def test_the_first_scores_of_gpt2_favour_nobody():
-    model = gpt2(GPT2Size(width=64, depth=4, num_heads=4, vocabulary=11, length=6, dropout=0.0, tied=False))
+    model = gpt2(
+        GPT2Size(hidden_size=64, num_layers=4, num_heads=4, vocab_size=11, seq_len=6, dropout=0.0, tie_embeddings=False)
+    )
     loss = F.cross_entropy(model(WORDS)[0], WORDS[0])
     assert float(loss.detach()) == pytest.approx(torch.tensor(11.0).log().item(), abs=0.15)
 
 
-T5_SIZE = T5Size(width=8, depth=2, num_heads=2, inner=12, head_width=4, vocabulary=11, length=6)
+T5_SIZE = T5Size(hidden_size=8, num_layers=2, num_heads=2, intermediate_size=12, head_dim=4, vocab_size=11, seq_len=6)
 
 
 def test_t5_decodes_in_order_and_sees_the_whole_text():

@@ -16,11 +16,11 @@ BATCH = 64
 
 def cluster(ratio, workers=4, nodes=()):
     """A cluster on which an all-reduce takes `ratio` times as long as a step of `workload()` on `workers` workers."""
-    fast = load_table({"base": "ethernet-10g", "topology": {"wire": {"latency": "0 us", "rate": "10 GB/s"}}})
+    fast = load_table({"base": "ethernet-10g", "topology": {"link": {"latency": "0 us", "bandwidth": "10 GB/s"}}})
     seconds, _ = cost_terms.native_all_reduce(Placement(fast, workers), NUMEL, workload())
     rate = 10e9 * seconds / (ratio * step(fast, workers))
-    wire = {"latency": "0 us", "rate": f"{rate / 1e3!r} kB/s"}
-    changed = {"base": "ethernet-10g", "topology": {"wire": wire}}
+    wire = {"latency": "0 us", "bandwidth": f"{rate / 1e3!r} kB/s"}
+    changed = {"base": "ethernet-10g", "topology": {"link": wire}}
     return load_table({**changed, "overrides": {"nodes": list(nodes)}} if nodes else changed)
 
 

@@ -31,10 +31,10 @@ def plain(gradients, optimizer=1.0):
     [
         ("synchronous", "kept", 1, 0),
         ("synchronous:overlap=false", "moved", 1, 0),
-        ("dear:threshold=none", "kept", 1, 1 / 4),  # a shard
+        ("dear:bucket_size=none", "kept", 1, 1 / 4),  # a shard
         ("mg_wfbp", "kept", 1, 0),
         ("local_sgd", "fresh", 1, 1),  # what is averaged
-        ("local_sgd:switch=3", "fresh", 1, 2),  # and first the gradients
+        ("local_sgd:warmup=3", "fresh", 1, 2),  # and first the gradients
         ("cocod_sgd", "fresh", 1, 2),  # and what was sent
         ("dasgd", "fresh", 1, 1),
         ("dasgd:merge=displacement", "fresh", 1, 2),
@@ -74,7 +74,7 @@ def test_of_what_is_encoded(text, optimizer, residual, payloads):
 
 
 def test_passes_over_parts_of_a_batch_have_less_activations():
-    one, two = (cost(f"adascale:accumulate={passes}")[0].memory for passes in (1, 2))
+    one, two = (cost(f"adascale:num_microbatches={passes}")[0].memory for passes in (1, 2))
     assert two["added"] == SIZE
     assert two["activations"] < 0.7 * one["activations"]
 
@@ -82,7 +82,7 @@ def test_passes_over_parts_of_a_batch_have_less_activations():
 def test_an_order_says_how_many_micro_batches_a_stage_holds():
     held = []
     for order in ("FBFBFBFB", "F2BFB2FB", "F4B4"):
-        strategy = parse(f"spp:plan=4@0,order={order},micro_batches=4")
+        strategy = parse(f"spp:plan=4@0,order={order},num_microbatches=4")
         held.append(strategy.cost(WORKLOAD, Placement(CLUSTER, 1), BATCH).memory["activations"])
     assert held == pytest.approx([held[0], 2 * held[0], 4 * held[0]], abs=4)
 
@@ -120,5 +120,5 @@ def test_services(text, servers):
 
 
 def test_a_colocated_server_is_on_its_workers_device():
-    colocated, own = (cost(f"parameter_server:placement={where}")[0] for where in ("colocated", "own"))
+    colocated, own = (cost(f"parameter_server:placement={where}")[0] for where in ("colocated", "dedicated"))
     assert total(colocated.memory) - total(own.memory) == total(own.services[0])

@@ -72,7 +72,7 @@ def test_single_refuses_several_workers():
         ("parameter_server", torch.optim.Adafactor),
         ("peer_to_peer", torch.optim.Adafactor),
         ("parameter_server", torch.optim.LBFGS),
-        ("parameter_server:shard=tensors", torch.optim.LBFGS),
+        ("parameter_server:partition=tensors", torch.optim.LBFGS),
     ],
 )
 def test_shards_refuse_optimizers_that_look_beyond_an_element(text, kind):
@@ -81,7 +81,7 @@ def test_shards_refuse_optimizers_that_look_beyond_an_element(text, kind):
 
 
 def test_whole_tensors_take_such_an_optimizer():
-    strategy, task = parse("parameter_server:servers=2,shard=tensors"), WithOptimizer(torch.optim.Adafactor)
+    strategy, task = parse("parameter_server:servers=2,partition=tensors"), WithOptimizer(torch.optim.Adafactor)
     served = run(SimulatedEngine(), Steps(strategy, task, 2, 8), 2).results[0]["weights"]
     plain = run(SimulatedEngine(), Steps(parse("synchronous"), task, 2, 8), 2).results[0]["weights"]
     assert all(torch.equal(a, b) for a, b in zip(served, plain, strict=True))

@@ -54,11 +54,11 @@ def made(kind, values):
         return None
 
 
-PLANNED = SPP(micro_batches=2, plan="2@0/1@1+2", order="F2B2/FBFB")
+PLANNED = SPP(num_microbatches=2, plan="2@0/1@1+2", order="F2B2/FBFB")
 TEXTS = [
     PLANNED,
-    Gear(cuts="hidden", speeds="1-4", workers="3-1"),
-    Gear(cuts="measured", workers="measured"),
+    Gear(split_points="hidden", speeds="1-4", workers="3-1"),
+    Gear(split_points="measured", workers="measured"),
 ]
 strategies = st.sampled_from(TEXTS) | st.one_of([any_strategy(entry.kind) for entry in TABLE.values()])
 
@@ -81,8 +81,8 @@ def test_lists_read_back(several):
         ("synchronous:bucket_size=none, overlap = false", Synchronous(bucket_size=None, overlap=False)),
         ("synchronous:bucket_size=25 MiB", Synchronous()),
         ("synchronous:bucket_size=1kB", Synchronous(bucket_size=1000)),
-        ("parameter_server:servers=4,shard=tensors", ParameterServer(servers=4, shard="tensors")),
-        ("spp:micro_batches=2,plan=2@0/1@1+2,order=F2B2/FBFB", PLANNED),
+        ("parameter_server:servers=4,partition=tensors", ParameterServer(servers=4, partition="tensors")),
+        ("spp:num_microbatches=2,plan=2@0/1@1+2,order=F2B2/FBFB", PLANNED),
     ],
 )
 def test_reads(text, strategy):
@@ -90,7 +90,7 @@ def test_reads(text, strategy):
 
 
 def test_a_setting_belongs_to_the_strategy_on_its_left():
-    text = "synchronous,overlap=false,parameter_server:servers=4,placement=own,single,peer_to_peer:kind=broadcast"
+    text = "synchronous,overlap=false,parameter_server:servers=4,placement=dedicated,single,peer_to_peer:kind=broadcast"
     assert parse_list(text) == [
         Synchronous(overlap=False),
         ParameterServer(servers=4),
@@ -111,7 +111,7 @@ def test_a_setting_belongs_to_the_strategy_on_its_left():
         ("synchronous:overlap=maybe", StrategyError, ["overlap='maybe'", "true or false"]),
         ("synchronous:overlap=none", StrategyError, ["true or false"]),
         ("synchronous:exchange=star", StrategyError, ["exchange='star'", "native or ring"]),
-        ("parameter_server:servers=two", StrategyError, ["servers='two'", "a whole number"]),
+        ("parameter_server:servers=two", StrategyError, ["servers='two'", "an integer"]),
         ("parameter_server:servers=0", StrategyError, ["servers=0 is too small"]),
         ("adascale:scale=nan", StrategyError, ["scale='nan'", "give a number"]),
         (f"gear:gears={2**40}", StrategyError, ["is too large; give"]),
@@ -176,8 +176,8 @@ def test_refuses_files(workdir, text, words):
     [
         (lambda: Synchronous(exchange="star"), "native or ring"),
         (lambda: Synchronous(overlap=1), "true or false"),
-        (lambda: ParameterServer(servers=1.5), "a whole number"),
-        (lambda: ParameterServer(servers=True), "a whole number"),
+        (lambda: ParameterServer(servers=1.5), "an integer"),
+        (lambda: ParameterServer(servers=True), "an integer"),
         (lambda: PeerToPeer(kind=None), "sharded or broadcast"),
     ],
 )
@@ -193,7 +193,7 @@ def test_more_servers_than_workers_to_live_beside_are_refused():
 
 def test_lists_of_keys():
     assert describe(Synchronous)["bucket_size"].endswith("or none (25MiB)")
-    assert list(describe(Single)) == ["accumulate"]
+    assert list(describe(Single)) == ["num_microbatches"]
 
 
 @pytest.mark.parametrize("name", TABLE)

@@ -126,7 +126,7 @@ class Train:
             model,
             optimizer,
             ctx,
-            accumulate=self.micro,
+            num_microbatches=self.micro,
             batch_weight=weight,
             skip_unused=self.skip_unused,
         )

@@ -47,7 +47,7 @@ class Prediction:
     @property
     def error_of_least(self) -> float:
         """The same, relative to the least of the repeats, which a busy host has delayed least."""
-        return self.simulated / self.measured.least - 1 if self.measured.least else 0.0
+        return self.simulated / self.measured.min_time - 1 if self.measured.min_time else 0.0
 
 
 @dataclass(frozen=True)

@@ -59,7 +59,7 @@ def joined(results: Sequence[Times]) -> tuple[CollectiveTime, ...]:
     rows = []
     for ask in results[0]:
         slowest = [max(one) for one in zip(*(times[ask] for times in results), strict=True)]
-        rows.append(CollectiveTime(kind=ask[0], size=ask[1], time=statistics.median(slowest), least=min(slowest)))
+        rows.append(CollectiveTime(kind=ask[0], size=ask[1], time=statistics.median(slowest), min_time=min(slowest)))
     return tuple(rows)
 
 

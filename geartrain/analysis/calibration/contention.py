@@ -172,9 +172,9 @@ def shared(ranks: Sequence[Sequence[Turn]]) -> tuple[Sharing, tuple[CollectiveCu
         slowdown=_slowdown([one.near for turn in turns for one in turn]),
         memory_slowdown=_slowdown([one.far for turn in turns for one in turn]),
         cache=last_cache(),
-        steals=max(0.0, lost / added[_BESIDE]),
+        overlap_slowdown=max(0.0, lost / added[_BESIDE]),
     )
-    times = [CollectiveTime(kind=kind, size=size, time=time, least=time) for (kind, size), time in added.items()]
+    times = [CollectiveTime(kind=kind, size=size, time=time, min_time=time) for (kind, size), time in added.items()]
     try:
         return sharing, (fit_curve("all_reduce", len(ranks), times),)
     except ConfigurationError:

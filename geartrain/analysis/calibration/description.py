@@ -95,7 +95,7 @@ def describe(found: Found, name: str) -> Cluster:
     groups, origins = _groups(found)
     origins.update(_topology_origins(found, topology))
     if fit:
-        origins.update({f"overrides.wires[{i}]": f"measured: {_pairs_text(found)}" for i in range(len(fit.wires))})
+        origins.update({f"overrides.links[{i}]": f"measured: {_pairs_text(found)}" for i in range(len(fit.wires))})
     chosen = collectives.model_dump(exclude_none=True)
     origins.update({f"collectives.{kind}": why for kind in chosen})
     measured = _measurements(found)
@@ -104,11 +104,12 @@ def describe(found: Found, name: str) -> Cluster:
     texts = {
         "ranks": "given: by whoever started them",
         "tiny_all_reduce": f"{usual}; an all-reduce of {TINY} bytes",
-        "reduction_rate": f"measured: {found.how()}; the slowest rank's; one fp32 tensor added to another",
+        "reduction_bandwidth": f"measured: {found.how()}; the slowest rank's; one fp32 tensor added to another",
         "pairs": f"measured: {_pairs_text(found)}",
-        "collectives": f"{usual}; `least` is the least",
+        "collectives": f"{usual}; `min_time` is the minimum",
         "curves": f"{usual}; all-reduces of sizes that double, three pieces fitted to them",
-        "sharing": f"measured: {found.how()}; products and copies of all ranks at once, against one alone; all-reduces "
+        "contention": f"measured: {found.how()}; products and copies of all ranks at once, against one alone; "
+        f"all-reduces "
         "beside products",
     }
     origins.update({f"measured.{key}": text for key, text in texts.items() if kept.get(key)})
@@ -119,7 +120,7 @@ def describe(found: Found, name: str) -> Cluster:
         nodes=groups,
         topology=topology,
         collectives=collectives,
-        overrides=Overrides(wires=fit.wires if fit else ()),
+        overrides=Overrides(links=fit.wires if fit else ()),
         origins=origins,
         measured=measured,
     )
@@ -206,7 +207,7 @@ def _device(found: Found, ranks: Sequence[int]) -> tuple[Device, dict[str, str]]
     threads = f"{first.threads} thread(s)" if first.threads else "accelerator"
     how = f"{found.how()}; {threads}, {len(ranks)} rank(s) in turn"
     origins = {
-        "memory_rate": f"measured: {how}; copy of 64 MiB, read and written; spread {first.spread:.1%}",
+        "memory_bandwidth": f"measured: {how}; copy of 64 MiB, read and written; spread {first.spread:.1%}",
         "launch_overhead": f"measured: {how}; an operation on one element",
     }
     flops = {name: usual([one.flops[name] for one in rates]) for name in first.flops}
@@ -220,7 +221,7 @@ def _device(found: Found, ranks: Sequence[int]) -> tuple[Device, dict[str, str]]
         name=given.name if given else first.name,
         flops=flops,
         memory=memory,
-        memory_rate=usual([one.memory_rate for one in rates]),
+        memory_bandwidth=usual([one.memory_rate for one in rates]),
         launch_overhead=usual([one.launch_overhead for one in rates]),
         source=f"geartrain calibrate, {how}",
     )
@@ -260,22 +261,22 @@ def _pairs_text(found: Found) -> str:
 def _topology_origins(found: Found, topology: Star | Matrix | object) -> Iterator[tuple[str, str]]:
     """Of every constant of the topology."""
     pairs = _pairs_text(found)
-    rate = f"measured: {pairs}; payload of large messages, so the wire has no mtu"
+    rate = f"measured: {pairs}; payload of large messages, so the link has no mtu"
     latency = f"measured: {pairs}; half of the least ping-pong, both ways alike"
     if isinstance(topology, Matrix):
-        yield from (("topology.rate", rate), ("topology.latency", latency))
+        yield from (("topology.bandwidth", rate), ("topology.latency", latency))
         return
     assert isinstance(topology, Star)
     if found.fit is None:
         one = "default: as in preset local; one rank has nothing to measure between"
-        yield from (("topology.wire.rate", one), ("topology.wire.latency", one))
+        yield from (("topology.link.bandwidth", one), ("topology.link.latency", one))
     else:
-        yield from (("topology.wire.rate", rate), ("topology.wire.latency", latency))
-    if topology.inner is not None:
-        yield from (("topology.inner.rate", rate), ("topology.inner.latency", latency))
-        yield "topology.wire_per", f"measured: {found.how()}; two ranks of a machine sending at once, against one alone"
+        yield from (("topology.link.bandwidth", rate), ("topology.link.latency", latency))
+    if topology.intra_node is not None:
+        yield from (("topology.intra_node.bandwidth", rate), ("topology.intra_node.latency", latency))
+        yield "topology.link_per", f"measured: {found.how()}; two ranks of a machine sending at once, against one alone"
     else:
-        yield "topology.wire_per", "default: a machine has one device"
+        yield "topology.link_per", "default: a machine has one device"
 
 
 def _library(found: Found) -> tuple[Collectives, str]:
@@ -292,22 +293,23 @@ def _measurements(found: Found) -> Measurements:
         return written(value, found.site.exact)
 
     collectives = tuple(
-        one.model_copy(update={"time": rounded(one.time), "least": rounded(one.least)}) for one in found.collectives
+        one.model_copy(update={"time": rounded(one.time), "min_time": rounded(one.min_time)})
+        for one in found.collectives
     )
     return Measurements(
         ranks=found.num_ranks,
         backend=found.around[0].backend,
         tiny_all_reduce=next((one.time for one in collectives if (one.kind, one.size) == ("all_reduce", TINY)), None),
-        reduction_rate=rounded(min(one.reduction_rate for one in found.devices)),
+        reduction_bandwidth=rounded(min(one.reduction_rate for one in found.devices)),
         pairs=tuple(
-            PairTime(source=a, target=b, latency=rounded(way.latency), rate=rounded(way.rate))
+            PairTime(source=a, target=b, latency=rounded(way.latency), bandwidth=rounded(way.rate))
             for (a, b), way in found.ways.items()
         ),
         collectives=collectives,
         curves=tuple(_written_curve(one, rounded) for one in found.curves),
-        sharing=tuple(
+        contention=tuple(
             one.model_copy(
-                update={key: rounded(getattr(one, key)) for key in ("slowdown", "memory_slowdown", "steals")}
+                update={key: rounded(getattr(one, key)) for key in ("slowdown", "memory_slowdown", "overlap_slowdown")}
             )
             for one in found.sharing
         ),
@@ -316,7 +318,7 @@ def _measurements(found: Found) -> Measurements:
 
 def _written_curve(curve: CollectiveCurve, rounded: Callable[[float], float]) -> CollectiveCurve:
     height, middle, steepness, low = (rounded(value) for value in curve.sigmoid)
-    update = {"overhead": rounded(curve.overhead), "rate": rounded(curve.rate)}
+    update = {"overhead": rounded(curve.overhead), "bandwidth": rounded(curve.bandwidth)}
     return curve.model_copy(update={**update, "sigmoid": (height, middle, steepness, low)})
 
 

@@ -89,13 +89,13 @@ def fit_pairs(ways: Mapping[Pair, Way], num_ranks: int, tolerance: Tolerance, ro
     """Ranks as machines of their own: a star, or a matrix; None when a star does not do and pairs are missing."""
     star = _fit_star(ways, num_ranks, tolerance, rounded)
     if star is not None:
-        return Fit(Star(wire=star.wire), star.overrides, not star.overrides, residual=star.residual)
+        return Fit(Star(link=star.wire), star.overrides, not star.overrides, residual=star.residual)
     if len(ways) < num_ranks * (num_ranks - 1):
         return None
     ranks = range(num_ranks)
     rate = tuple(tuple(None if a == b else rounded(ways[a, b].rate) for b in ranks) for a in ranks)
     latency = tuple(tuple(None if a == b else rounded(ways[a, b].latency) for b in ranks) for a in ranks)
-    return Fit(Matrix(rate=rate, latency=latency))
+    return Fit(Matrix(bandwidth=rate, latency=latency))
 
 
 def fit_machines(
@@ -128,7 +128,7 @@ def fit_machines(
     star = _fit_star(outer, len(machines), tolerance, rounded)
     if star is None:
         return None
-    topology = Star(wire=star.wire, wire_per="node" if share_wire() else "device", inner=inner)
+    topology = Star(link=star.wire, link_per="node" if share_wire() else "device", intra_node=inner)
     return Fit(topology, star.overrides, not star.overrides, per_node, star.residual)
 
 
@@ -149,21 +149,23 @@ def _alike(ways: Iterable[Way], tolerance: Tolerance, rounded: Round) -> Wire | 
         _near(way.rate, usual.rate, tolerance.rate) and _near(way.latency, usual.latency, tolerance.latency)
         for way in each
     ):
-        return Wire(rate=rounded(usual.rate), latency=rounded(usual.latency))
+        return Wire(bandwidth=rounded(usual.rate), latency=rounded(usual.latency))
     return None
 
 
 def _fit_star(ways: Mapping[Pair, Way], num: int, tolerance: Tolerance, rounded: Round) -> _Switched | None:
     wire = _alike(ways.values(), tolerance, rounded)
     if wire is not None:
-        usual = {"up": wire.rate, "down": wire.rate, "latency": wire.latency}
+        usual = {"up": wire.bandwidth, "down": wire.bandwidth, "latency": wire.latency}
         return _Switched(wire, (), _residual(ways, [usual] * num))
     latencies = _latencies(ways, num)
     ups = [max((way.rate for (a, _), way in ways.items() if a == node), default=0.0) for node in range(num)]
     downs = [max((way.rate for (_, b), way in ways.items() if b == node), default=0.0) for node in range(num)]
     if min(*ups, *downs) <= 0:
         return None
-    wire = Wire(rate=rounded(statistics.median_high([*ups, *downs])), latency=rounded(statistics.median(latencies)))
+    wire = Wire(
+        bandwidth=rounded(statistics.median_high([*ups, *downs])), latency=rounded(statistics.median(latencies))
+    )
     each = [_one_wire(*values, wire, tolerance, rounded) for values in zip(ups, downs, latencies, strict=True)]
     residual = _residual(ways, each)
     if residual[0] > tolerance.rate or residual[1] > tolerance.latency:
@@ -179,8 +181,8 @@ def _one_wire(
     if _near(up, down, tolerance.rate):
         up = down = (up + down) / 2
     return {
-        "up": wire.rate if _near(up, wire.rate, tolerance.rate) else rounded(up),
-        "down": wire.rate if _near(down, wire.rate, tolerance.rate) else rounded(down),
+        "up": wire.bandwidth if _near(up, wire.bandwidth, tolerance.rate) else rounded(up),
+        "down": wire.bandwidth if _near(down, wire.bandwidth, tolerance.rate) else rounded(down),
         "latency": wire.latency if _near(latency, wire.latency, tolerance.latency) else rounded(latency),
     }
 
@@ -209,13 +211,13 @@ def _residual(ways: Mapping[Pair, Way], each: list[dict[str, float]]) -> tuple[f
 def _overrides(node: int, one: Mapping[str, float], wire: Wire) -> Iterable[WireOverride]:
     latency = None if one["latency"] == wire.latency else one["latency"]
     if one["up"] == one["down"]:
-        rate = None if one["up"] == wire.rate else one["up"]
+        rate = None if one["up"] == wire.bandwidth else one["up"]
         if rate is not None or latency is not None:
-            yield WireOverride(node=node, rate=rate, latency=latency)
+            yield WireOverride(node=node, bandwidth=rate, latency=latency)
         return
     if latency is not None:
         yield WireOverride(node=node, latency=latency)
-    if one["up"] != wire.rate:
-        yield WireOverride(node=node, direction="up", rate=one["up"])
-    if one["down"] != wire.rate:
-        yield WireOverride(node=node, direction="down", rate=one["down"])
+    if one["up"] != wire.bandwidth:
+        yield WireOverride(node=node, direction="up", bandwidth=one["up"])
+    if one["down"] != wire.bandwidth:
+        yield WireOverride(node=node, direction="down", bandwidth=one["down"])

@@ -166,7 +166,7 @@ def _device(
         name=there.name if there else "cpu",
         flops={key.partition("/")[2]: fit.rate for key, fit in fits.items() if key.startswith("product/")},
         memory=there.total_memory if there else _host_memory(),
-        memory_rate=nbytes / seconds,
+        memory_bandwidth=nbytes / seconds,
         launch_overhead=overheads.between + overheads.launch,
         source=f"kernels of each class alone, torch {torch.__version__}",
     )

@@ -34,7 +34,7 @@ KEYS = (
     "exposed_communication",
     "wait",
     "codec",
-    "wire",
+    "communication",
     "hidden_communication",
     "residual_memory",
     "bytes_sent_per_rank",
@@ -42,7 +42,7 @@ KEYS = (
     "final_loss",
     "metric",
     "time_to_target",
-    "closed_form_step_time",
+    "analytical_step_time",
     "out",
     *FAULT_KEYS,
 )
@@ -116,7 +116,7 @@ class Result:
             final_loss=self.final_loss,
             metric=self.metric,
             time_to_target=self.time_to_target,
-            closed_form_step_time=self.closed_form_time,
+            analytical_step_time=self.closed_form_time,
             out=self.out,
             **(self.faults.as_json if self.faults else {}),
         )
@@ -127,7 +127,7 @@ class Result:
                 exposed_communication=mean.exposed_communication,
                 wait=mean.wait,
                 codec=mean.codec,
-                wire=mean.wire,
+                communication=mean.wire,
                 hidden_communication=mean.hidden_communication,
                 bytes_sent_per_rank=mean.bytes_sent,
                 messages_per_rank=mean.messages,
@@ -306,7 +306,7 @@ def _checkpoints(grid: Grid, cell: Cell, folder: RunFolder | None) -> tuple[Chec
         return None, ()
     path = folder.path / CHECKPOINTS
     resume, problems = _last(grid, cell, path) if grid.resume else (None, ())
-    instead = f"it goes on from {resume.name}" if resume else "it starts anew, as there is none before"
+    instead = f"it resumes from {resume.name}" if resume else "it restarts, as there is none before"
     notes = tuple(f"{problem}; {instead}" for problem in problems)
     return Checkpoints(folder=path, every=grid.checkpoint_every, resume=resume), notes
 
@@ -319,7 +319,7 @@ def _last(grid: Grid, cell: Cell, own: Path) -> tuple[Path | None, tuple[str, ..
     found, problems = last_sound(own)
     if found or problems:
         return found, tuple(problems)
-    assert grid.out is not None, "a grid that goes on has a folder"
+    assert grid.out is not None, "a grid that continues has a folder"
     folders = [grid.out / replace(cell, ranks=ranks).folder / CHECKPOINTS for ranks in grid.resized_from]
     others = [last_sound(folder) for folder in folders]
     best = max((path for path, _ in others if path), key=lambda path: path.name, default=None)

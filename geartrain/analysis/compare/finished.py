@@ -40,7 +40,7 @@ def _from_summary(grid: Grid, cell: Cell, summary: dict[str, Any], folder: Path)
             bytes_sent=summary["bytes_sent_per_rank"],
             messages=summary["messages_per_rank"],
             codec=summary.get("codec") or 0.0,
-            wire=summary.get("wire") or 0.0,
+            wire=summary.get("communication") or 0.0,
         )
     return Result(
         cell=cell,
@@ -54,7 +54,7 @@ def _from_summary(grid: Grid, cell: Cell, summary: dict[str, Any], folder: Path)
         evaluations=[(step, metrics) for step, metrics in summary["evaluations"]],
         faults=Faults(**{key: summary[key] for key in FAULT_KEYS}) if summary["restarts"] is not None else None,
         closed_form=closed_form(grid, cell),
-        closed_form_time=summary["closed_form_step_time"],
+        closed_form_time=summary["analytical_step_time"],
         busiest=summary["busiest_rank_sends"],
         out=str(folder),
         read=True,

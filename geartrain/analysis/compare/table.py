@@ -24,12 +24,12 @@ STRATEGY_WIDTH = 32
 NOTE = """\
 Times: the slowest worker of each step, averaged over all steps but the first. Sent: payload per worker and step (mean).
 Efficiency: compute time of the whole batch on one worker / (workers x step time).
-Closed form: step time by formula, from the cluster's data sheet or, if compute was measured, from that measurement."""
+Analytic step: time by formula, from the cluster's data sheet or, if compute was measured, from that measurement."""
 """What the columns mean, to be printed below the table."""
 
 CODEC_NOTE = """\
-Codec: time to encode and decode messages, part of compute. Wire: time with messages in flight. Hidden: the part of it
-that overlaps with compute. Residual: memory per worker for error feedback, by the closed form."""
+Codec: time to encode and decode messages, part of compute. Comm.: time with messages in flight. Hidden: the part of it
+that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."""
 """What is added where some method compresses."""
 
 TARGET_NOTE = """\
@@ -73,7 +73,7 @@ def comparison_table(comparison: Comparison) -> Table:
         f"compute\n{unit}",
         f"exposed\ncomm. {unit}",
         f"wait\n{unit}",
-        *([f"codec\n{unit}", f"wire\n{unit}", f"hidden\n{unit}", "residual"] if coding else []),
+        *([f"codec\n{unit}", f"comm.\n{unit}", f"hidden\n{unit}", "residual"] if coding else []),
         "samples\nper s",
         "effi-\nciency",
         "sent per\nworker",
@@ -82,7 +82,7 @@ def comparison_table(comparison: Comparison) -> Table:
         metric,
         *target,
         *(_fault_headers(target_unit[1], bool(target), planned) if faults else []),
-        f"closed\nform {unit}",
+        f"analytic\nstep {unit}",
         "differ-\nence",
     ):
         table.add_column(header, justify="right", no_wrap=True)
@@ -176,7 +176,7 @@ def failures(comparison: Comparison) -> list[str]:
 def losses(comparison: Comparison) -> list[str]:
     """A message for every worker that a run went on without."""
     return [
-        f"{result.cell}: worker {worker} {how}; the others went on without it"
+        f"{result.cell}: worker {worker} {how}; the others continued without it"
         for result in comparison.results
         for worker, how in result.lost.items()
     ]

@@ -63,7 +63,7 @@ class Ask:
 @lru_cache(maxsize=64)
 def _with(workload: Workload, checkpointing: str) -> Workload:
     """Made once, so that what is known of it is found again."""
-    name = with_setting(workload.name, f"checkpointing={checkpointing}")
+    name = with_setting(workload.name, f"activation_checkpoint={checkpointing}")
     return replace(checkpointed(workload, checkpointing), name=name)
 
 

@@ -66,7 +66,7 @@ def batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...]:
 
     Of each, what is kept for backward is all, or what the integer programme says where all does not fit.
     """
-    ways = [reference(ranks), *(map(parse, ("fsdp", "fsdp:offload=true")) if ranks > 1 else ())]
+    ways = [reference(ranks), *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ())]
     return next((found for way in ways if (found := _batch_plans(predict, way, ranks))), ())
 
 

@@ -57,10 +57,10 @@ def _smaller(one: Candidate, predict: Predictor) -> Prediction:
     Passes are alike, so they are left out first.
     """
     least = min(one.ranks, 2 * one.closed.question.cluster.nodes[0].devices_per_node)
-    form, passes = one.closed, getattr(one.strategy, "accumulate", 1)
+    form, passes = one.closed, space.accumulation_steps(one.strategy) or 1
     while passes % 2 == 0 and _is_long(form):
         passes //= 2
-        fewer = space.with_settings(one.strategy, {"accumulate": str(passes)})
+        fewer = space.with_settings(one.strategy, {"num_microbatches": str(passes)})
         smaller = predict(fewer, one.ranks, form.question.batch // 2, one.checkpointing)
         if smaller is None:
             break

@@ -66,12 +66,12 @@ def _ways_out(predict: Predictor, batch: int) -> Iterator[tuple[int, str]]:
     ask, plain, least = predict.ask, reference(predict.ask.ranks), AS_GIVEN
     if ask.recompute and predict(plain, ask.ranks, batch, "blocks"):
         least = "blocks"
-        yield from _way(predict(plain, ask.ranks, batch, least), "checkpointing=blocks")
+        yield from _way(predict(plain, ask.ranks, batch, least), "activation_checkpoint=blocks")
     if ask.ranks > 1:
-        words = f"fsdp, which shares the model out{least and f', and checkpointing={least}'}"
+        words = f"fsdp, which shares the model out{least and f', and activation_checkpoint={least}'}"
         yield from _way(predict(parse("fsdp"), ask.ranks, batch, least), words)
     bare = replace(ask.workload_with(least), optimizer_state=0.0)
-    words = f"{least and f'checkpointing={least}, '}one sample per worker and an optimizer without state (sgd)"
+    words = f"{least and f'activation_checkpoint={least}, '}one sample per worker and an optimizer without state (sgd)"
     yield from _way(Predictor(replace(ask, workload=bare))(plain, ask.ranks, ask.ranks), words)
     dtype = next((one for one in ("bf16", "fp16") if one in ask.cluster.nodes[0].device.flops), None)
     if ask.recompute and bare.dtype == "fp32" and dtype:

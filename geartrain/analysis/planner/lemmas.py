@@ -35,18 +35,18 @@ def efficiency(devices: int, overhead: float) -> float:
     return (1 + overhead) / (1 + devices * overhead)
 
 
-def overhead_for(wanted: float, devices: int) -> float:
+def overhead_for(target_efficiency: float, devices: int) -> float:
     """The largest R at which so many devices have an efficiency; infinite where any R will do.
 
     Args:
         wanted: the efficiency, above 0 and at most 1.
     """
-    if wanted * devices <= 1:
+    if target_efficiency * devices <= 1:
         return math.inf
-    return (1 - wanted) / (wanted * devices - 1)
+    return (1 - target_efficiency) / (target_efficiency * devices - 1)
 
 
-def devices_for(wanted: float, overhead: float, most: int) -> int:
+def devices_for(target_efficiency: float, overhead: float, max_devices: int) -> int:
     """The most devices that have an efficiency; at least 1.
 
     Args:
@@ -55,15 +55,15 @@ def devices_for(wanted: float, overhead: float, most: int) -> int:
         most: how many there are.
     """
     if overhead <= 0:
-        return most
-    bound = (1 + overhead - wanted) / (wanted * overhead)
-    return max(1, min(most, math.floor(min(bound, most) * (1 + _ROUNDING))))
+        return max_devices
+    bound = (1 + overhead - target_efficiency) / (target_efficiency * overhead)
+    return max(1, min(max_devices, math.floor(min(bound, max_devices) * (1 + _ROUNDING))))
 
 
 def servers_for(
     size: float,
     workers: int,
-    rate: float,
+    bandwidth: float,
     compute: float,
     *,
     duplex: bool = False,
@@ -79,7 +79,7 @@ def servers_for(
         duplex: pushes and pulls travel at the same time, each with the whole rate.
         largest_share: of the bytes that one server has at least, where its tensors are not cut.
     """
-    needed = (1 if duplex else 2) * size * workers / rate
+    needed = (1 if duplex else 2) * size * workers / bandwidth
     if not needed:
         return 1
     if compute <= 0 or (largest_share is not None and needed * largest_share > compute * (1 + _ROUNDING)):

@@ -11,6 +11,7 @@ from geartrain.analysis.planner.batch import BatchPlan, reference, sizes, tighte
 from geartrain.analysis.planner.convolutions import conv_choices, convolutions
 from geartrain.analysis.planner.knapsack import choose
 from geartrain.analysis.planner.predictor import Predictor
+from geartrain.analysis.planner.space import accumulation_steps
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.table import number
 from geartrain.common.errors import PlacementError
@@ -75,7 +76,7 @@ def _batch(predict: Predictor, best: Candidate, tried: Sequence[BatchPlan]) -> I
         return
     larger = next((one for one in tried if one.batch > best.batch), None)
     if larger is not None:
-        again = f" with checkpointing={larger.checkpointing}" if larger.checkpointing else ""
+        again = f" with activation_checkpoint={larger.checkpointing}" if larger.checkpointing else ""
         yield f"{each}; {larger.samples}{again} fit too, with little or no gain in throughput"
         return
     size = next((size for size in sizes() if size * best.ranks > best.batch), None)
@@ -148,7 +149,7 @@ def _simulation(best: Candidate) -> Iterator[str]:
         return
     if not best.whole:
         messages, some = best.closed.messages_per_rank * best.ranks, best.confirmed.question
-        passes = [getattr(strategy, "accumulate", 1) for strategy in (some.strategy, best.strategy)]
+        passes = [accumulation_steps(strategy) or 1 for strategy in (some.strategy, best.strategy)]
         fewer = f", and {passes[0]} of {passes[1]} passes" if passes[0] < passes[1] else ""
         yield (
             f"simulated with {some.ranks} of {best.ranks} workers{fewer}: a full step has {messages:,.0f} "
@@ -156,4 +157,4 @@ def _simulation(best: Candidate) -> Iterator[str]:
             "arguments takes seconds"
         )
     if abs(best.correction - 1) > _OFF:
-        yield f"simulation: a step takes {best.correction:.3g} times as long as the closed form predicts"
+        yield f"simulation: a step takes {best.correction:.3g} times as long as the analytical model predicts"

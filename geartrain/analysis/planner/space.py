@@ -25,17 +25,17 @@ _APART: Mapping[str, str] = {
 """What a method needs -> why its steps cannot be held against those of others."""
 
 _STARTS: Mapping[str, Sequence[str]] = {
-    "spp": ("spp:stages=2,schedule=1f1b",),
-    "fsdp": ("fsdp", "fsdp:shard=2", "fsdp:tensor=2"),
-    "pipeline": ("pipeline", "pipeline:tensor=2"),
+    "spp": ("spp:pp=2,schedule=1f1b",),
+    "fsdp": ("fsdp", "fsdp:dp_shard=2", "fsdp:tp=2"),
+    "pipeline": ("pipeline", "pipeline:tp=2"),
 }
 """Where the search of a method begins, if not at its defaults. Each is a row of the plan: hybrid sharding and products
 of methods stand beside what they are made of."""
 
-_WITH_SEQUENCE = {"tensor_parallel": ("tensor_parallel:sequence=true",)}
+_WITH_SEQUENCE = {"tensor_parallel": ("tensor_parallel:sequence_parallel=true",)}
 """The same for transformers: it sends as much, and takes less memory."""
 
-_OWN_ROWS = ("shard", "tensor")
+_OWN_ROWS = ("dp_shard", "fsdp", "partition", "tp")
 """Settings that are tried only where a search begins with them."""
 
 _MOST_RANKS: Mapping[str, int] = {"spp": 16}
@@ -54,14 +54,14 @@ def starts(ranks: int, workload: Workload) -> Iterator[Strategy]:
             continue
         if len(chain(workload).parts) > 1 or not TABLE[name].kind.needs.ordered_model:
             for start in map(parse, known.get(name, (name,))):
-                splits = name == "tensor_parallel" or written(start).get("tensor", "1") != "1"
+                splits = name == "tensor_parallel" or written(start).get("tp", "1") != "1"
                 if takes(start, ranks) and (workload.splits or not splits):
                     yield start
 
 
 def takes(strategy: Strategy, ranks: int) -> bool:
     """Whether a strategy runs with so many workers: groups of eight do not with two. Shared by all is the default."""
-    if written(strategy).get("shard") == str(ranks):
+    if written(strategy).get("dp_shard") == str(ranks):
         return False
     try:
         strategy.roles(ranks)
@@ -74,7 +74,7 @@ def searched(start: Strategy) -> Iterator[tuple[str, Sequence[str]]]:
     """The settings that a search from here tries, with their values."""
     mine, plain = written(start), written(type(start)())
     for setting, values in start.searched.items():
-        if setting not in _OWN_ROWS or mine[setting] != plain[setting]:
+        if start.name == "tensor_parallel" or setting not in _OWN_ROWS or mine[setting] != plain[setting]:
             yield setting, values
 
 
@@ -101,19 +101,27 @@ def neighbours(strategy: Strategy, setting: str, values: Sequence[str]) -> Itera
             yield with_settings(strategy, {setting: value})
 
 
+def accumulation_steps(strategy: Strategy) -> int:
+    """Return the number of gradient accumulation steps, or 0 if the strategy has no such option.
+
+    Pipelines return 0: their `num_microbatches` fills the schedule and is searched like any other option.
+    """
+    return 0 if hasattr(strategy, "pp") else getattr(strategy, "num_microbatches", 0)
+
+
 def with_more_passes(strategy: Strategy, ranks: int, batch: int, times: float) -> Strategy | None:
     """The strategy with so many times as many passes in a step, rounded up to a power of two; None where there is none.
 
     There is none where it does not add up gradients, where passes change what is learned, and where a share has too few
     samples.
     """
-    now = getattr(strategy, "accumulate", 0) if strategy.effect == "exact" else 0
+    now = accumulation_steps(strategy) if strategy.effect == "exact" else 0
     _, shares = strategy.data_shard(0, ranks)
     most = batch // shares
     if not now or now == most or not 1 < times <= most / now:
         return None
     passes = min(now * max(2, 2 ** math.ceil(math.log2(times))), most)
-    return with_settings(strategy, {"accumulate": str(passes)})
+    return with_settings(strategy, {"num_microbatches": str(passes)})
 
 
 def with_settings(strategy: Strategy, settings: Mapping[str, Any]) -> Strategy:

@@ -87,7 +87,7 @@ class _Row(BaseModel):
 def _rows(folder: Path) -> list[_Row]:
     if not (folder / COMPARE).is_file():
         raise ConfigurationError(
-            f"the grid in {str(folder)!r} is not finished\n  go on with geartrain compare --resume {folder}"
+            f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
         )
     content = read_json(folder / COMPARE, "list of results", ConfigurationError)
     try:

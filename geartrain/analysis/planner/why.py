@@ -55,7 +55,7 @@ def _apart(best: Candidate, other: Candidate) -> str:
 
 
 def _kept(candidate: Candidate) -> str:
-    return f"checkpointing={candidate.checkpointing}"
+    return f"activation_checkpoint={candidate.checkpointing}"
 
 
 def _differences(best: Candidate, other: Candidate) -> list[tuple[str, float]]:

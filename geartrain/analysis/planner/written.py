@@ -38,7 +38,7 @@ class Names:
 
     def chosen(self, checkpointing: str) -> str:
         """The subject with a choice of checkpointing."""
-        return with_setting(self.subject, f"checkpointing={checkpointing}") if checkpointing else self.subject
+        return with_setting(self.subject, f"activation_checkpoint={checkpointing}") if checkpointing else self.subject
 
 
 def as_command(plan: Plan, names: Names) -> str:
@@ -48,7 +48,7 @@ def as_command(plan: Plan, names: Names) -> str:
     words += ["--cluster", names.cluster, "--ranks", str(best.ranks), "--batch", str(best.batch)]
     words += ["--strategies", str(best.strategy)]
     if names.shares:
-        words += ["--shares", names.shares]
+        words += ["--batch-split", names.shares]
     if str(plan.ask.model) != "roofline":
         words += ["--compute", str(plan.ask.model)]
     return shlex.join(words)
@@ -63,7 +63,7 @@ def as_toml(plan: Plan, names: Names) -> str:
     document["ranks"] = best.ranks
     document["batch"] = best.batch
     if names.shares:
-        document["shares"] = names.shares
+        document["batch_split"] = names.shares
     table = tomlkit.table()
     table["name"] = best.strategy.name
     for name in _given(best.strategy):
@@ -87,7 +87,7 @@ def as_python(plan: Plan, names: Names) -> str:
         cluster=names.cluster,
         ranks=question.ranks,
         batch=question.batch,
-        shares=f"\n    shares={names.shares!r}," if names.shares else "",
+        shares=f"\n    batch_split={names.shares!r}," if names.shares else "",
         steps=STEPS,
         model=str(question.model),
     )
@@ -103,13 +103,13 @@ def as_json(plan: Plan, names: Names) -> dict[str, Any]:
         "ranks": best.ranks,
         "services": best.services,
         "batch": best.batch,
-        "shares": plan.ask.cluster.shares,
-        "checkpointing": best.checkpointing or None,
+        "batch_split": plan.ask.cluster.batch_split,
+        "activation_checkpoint": best.checkpointing or None,
         "strategy": str(best.strategy),
-        "settings": written(best.strategy),
+        "options": written(best.strategy),
         "step_time": best.step_time,
         "steps_factor": best.steps_factor,
-        "closed_form": best.closed.as_json(),
+        "analytical": best.closed.as_json(),
         "simulated": best.confirmed.as_json() if best.confirmed else None,
         "command": as_command(plan, names),
         "toml": as_toml(plan, names),
@@ -120,7 +120,7 @@ def as_json(plan: Plan, names: Names) -> dict[str, Any]:
                 "strategy": str(one.strategy),
                 "ranks": one.ranks,
                 "batch": one.batch,
-                "checkpointing": one.checkpointing or None,
+                "activation_checkpoint": one.checkpointing or None,
                 "step_time": one.step_time,
                 "steps_factor": one.steps_factor,
                 "simulated": one.confirmed is not None,

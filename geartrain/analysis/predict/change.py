@@ -60,17 +60,17 @@ def _links(name: str) -> Change:
             rows = getattr(topology, name)
             cells = tuple(tuple(None if cell is None else value for cell in row) for row in rows)
             return _with_topology(cluster, **{name: cells})
-        return _with_topology(cluster, wire=topology.wire.model_copy(update={name: value}))
+        return _with_topology(cluster, link=topology.link.model_copy(update={name: value}))
 
     return change
 
 
 def _inner(name: str) -> Change:
     def change(cluster: Cluster, value: float) -> Cluster:
-        inner = cluster.topology.inner
+        inner = cluster.topology.intra_node
         if inner is None:
-            raise ClusterError(f"inner.{name}: the nodes of cluster {cluster.name!r} have no wires inside")
-        return _with_topology(cluster, inner=inner.model_copy(update={name: value}))
+            raise ClusterError(f"intra_node.{name}: the nodes of cluster {cluster.name!r} have no links inside")
+        return _with_topology(cluster, intra_node=inner.model_copy(update={name: value}))
 
     return change
 
@@ -100,19 +100,19 @@ def _device(update: Callable[[Device, float], dict[str, Any]]) -> Change:
 
 
 KEYS: Mapping[str, Change] = {
-    "links.rate": _links("rate"),
+    "links.bandwidth": _links("bandwidth"),
     "links.latency": _links("latency"),
-    "inner.rate": _inner("rate"),
-    "inner.latency": _inner("latency"),
+    "intra_node.bandwidth": _inner("bandwidth"),
+    "intra_node.latency": _inner("latency"),
     "device.flops": _device(lambda device, factor: {"flops": {k: v * factor for k, v in device.flops.items()}}),
-    "device.memory_rate": _device(lambda _, value: {"memory_rate": value}),
+    "device.memory_bandwidth": _device(lambda _, value: {"memory_bandwidth": value}),
     "device.memory": _device(lambda _, value: {"memory": int(value)}),
     "device.launch_overhead": _device(lambda _, value: {"launch_overhead": value}),
     "core.oversubscription": _oversubscription,
 }
 """Place -> what changes it, all nodes or wires at once."""
 
-_MAY_BE_ZERO = ("links.latency", "inner.latency", "device.launch_overhead")
+_MAY_BE_ZERO = ("links.latency", "intra_node.latency", "device.launch_overhead")
 
 
 def value_of(cluster: Cluster, key: str) -> float | None:
@@ -126,9 +126,9 @@ def value_of(cluster: Cluster, key: str) -> float | None:
     if where == "links":
         if isinstance(topology, Matrix):
             return next((cell for row in getattr(topology, name) for cell in row if cell is not None), None)
-        return float(getattr(topology.wire, name))
-    if where == "inner":
-        return None if topology.inner is None else float(getattr(topology.inner, name))
+        return float(getattr(topology.link, name))
+    if where == "intra_node":
+        return None if topology.intra_node is None else float(getattr(topology.intra_node, name))
     if where == "core":
         return topology.oversubscription if isinstance(topology, TwoLevel) and topology.nodes_per_switch else None
     return 1.0 if name == "flops" else float(getattr(device, name))
@@ -145,10 +145,12 @@ def _at_place(cluster: Cluster, key: str, value: float | str) -> Cluster:
         holder[steps[-1]]  # only what is there can be another
     except (KeyError, IndexError, TypeError):
         near = nearest(key, known)
-        hint = f"; did you mean {near!r}?" if near else f"; known are {', '.join(KEYS)} and the places of its file"
-        raise ClusterError(f"cluster {cluster.name!r} has no place {key!r}{hint}") from None
+        hint = f"; did you mean {near!r}?" if near else f"; known are {', '.join(KEYS)} and the keys of its file"
+        raise ClusterError(f"cluster {cluster.name!r} has no key {key!r}{hint}") from None
     if isinstance(holder, tuple):
-        raise ClusterError(f"{key!r} is one of a list of numbers; give links.rate or links.latency for all of them")
+        raise ClusterError(
+            f"{key!r} is one of a list of numbers; give links.bandwidth or links.latency for all of them"
+        )
     holder[steps[-1]] = value
     try:
         other = Cluster.model_validate(data)

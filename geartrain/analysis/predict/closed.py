@@ -29,7 +29,7 @@ def predict(question: Question) -> Prediction:
     workers = cost.sent[: place.num_workers]
     return Prediction(
         question=question,
-        how="closed form" if question.strategy.has_closed_form else "simulated",
+        how="analytical model" if question.strategy.has_closed_form else "simulated",
         step_time=step_time,
         compute=compute,
         exposed_communication=cost.exposed_communication,

@@ -68,7 +68,7 @@ def dealt(question: Question, place: Placement) -> tuple[str, ...]:
     """What a reader must know of shares that are not equal."""
     if place.speeds is None:
         return ()
-    return (f"workers get {question.shares} each, in proportion to the speed of their devices (--shares speed)",)
+    return (f"workers get {question.shares} each, in proportion to the speed of their devices (--batch-split speed)",)
 
 
 def price(place: Placement, step_time: float) -> float | None:

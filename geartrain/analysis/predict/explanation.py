@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-Bound = Literal["compute", "memory traffic", "launches", "wire", "latency", "wait", "bubble", "codec", "memory"]
+Bound = Literal["compute", "memory traffic", "launches", "bandwidth", "latency", "wait", "bubble", "codec", "memory"]
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from geartrain.training.core.strategy import Strategy, check_shapes
 from geartrain.training.core.worker import Service
 from geartrain.training.trainer import dealt_batches
 
-NOTE = "no closed form: predicted by simulating a few steps"
+NOTE = "no analytical model: predicted by simulating a few steps"
 _FIRST = 2  # steps that do not count: a method that is a step late does in the second what it does in all others
 _STEPS = 2  # that count, at least (chosen)
 
@@ -44,7 +44,7 @@ def cost_on_shapes(strategy: Strategy, workload: Workload, place: Placement, bat
     check_shapes(strategy)
     if strategy.needs.modules:
         raise StrategyError(
-            f"{strategy.name} has no closed form, and hands modules to ranks, which shapes do not have.\n"
+            f"{strategy.name} has no analytical model, and hands modules to ranks, which shapes do not have.\n"
             "  give it a `cost()`, or compare it with a --task"
         )
     key = (strategy, workload, Same(place.cluster), place.num_workers, batch, Same(model))

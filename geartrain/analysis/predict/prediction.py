@@ -13,10 +13,9 @@ from geartrain.analysis.predict.table import prediction_parts
 from geartrain.analysis.report.answer import Answer, Part, as_csv, plain_page
 from geartrain.perf.trace.files import readable
 
-How = Literal["closed form", "simulated"]
+How = Literal["analytical model", "simulated"]
 
 _NUMBERS = (
-    "how",
     "step_time",
     "compute",
     "exposed_communication",
@@ -100,6 +99,7 @@ class Prediction(Answer):
                 "cluster": question.cluster.name,
                 "workers": question.ranks,
                 "batch": question.batch,
+                "estimator": self.how,
                 **{name: getattr(self, name) for name in _NUMBERS},
                 "memory": worst.total,
                 "memory_limit": worst.limit,
@@ -123,7 +123,7 @@ class Prediction(Answer):
             "ranks": question.ranks,
             "batch": question.batch,
             "compute_model": str(question.model),
-            "how": self.how,
+            "estimator": self.how,
             "step_time": self.step_time,
             "compute": self.compute,
             "exposed_communication": self.exposed_communication,

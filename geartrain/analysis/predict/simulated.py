@@ -32,7 +32,7 @@ def simulate(question: Question, steps: int = 3) -> Prediction:
     if question.strategy.needs.modules:
         raise StrategyError(
             f"{question.strategy.name} splits a model into modules, and here are only the shapes of its tensors.\n"
-            "  leave --simulate out: its closed form goes through the plan event by event; or compare a --task"
+            "  leave --simulate out: its analytical model goes through the plan event by event; or compare a --task"
         )
     place = question.place()
     first = WARM_UP + question.strategy.settles_after

@@ -18,7 +18,7 @@ if TYPE_CHECKING:  # a prediction shows itself by what stands here
 NOTE = """\
 Step: time of the slowest worker; the time columns after it add up to it. Sent: payload per worker and step (mean).
 Efficiency: throughput per worker / throughput of one worker alone. MFU: the model's FLOP/s / the devices' peak.
-Memory: peak of the fullest rank, and the capacity of its device; "!": does not fit."""
+Memory: highest peak of any rank, and the capacity of its device; "!": does not fit."""
 """What the columns mean, to be printed below the table."""
 
 _UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))

@@ -35,7 +35,7 @@ _PARTS: Mapping[Bound, str] = {
     "compute": "compute: {share:.0%} of the step",
     "memory traffic": "memory bandwidth: {share:.0%} of the step is compute that waits for device memory",
     "launches": "kernel launches: {share:.0%} of the step is compute, most of it launch overhead",
-    "wire": "network bandwidth: {share:.0%} of the step is exposed communication",
+    "bandwidth": "network bandwidth: {share:.0%} of the step is exposed communication",
     "latency": "network latency: {share:.0%} of the step is exposed communication",
     "wait": "waiting for other ranks: {share:.0%} of the step",
     "bubble": "pipeline bubble: {share:.0%} of the step",
@@ -49,16 +49,16 @@ def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explan
     Args:
         others: the same run with other strategies.
     """
-    base = prediction if prediction.how == "closed form" else predict(prediction.question)
+    base = prediction if prediction.how == "analytical model" else predict(prediction.question)
     gains = dict(_what_ifs(base))
     bound, share = _bound(prediction, base, gains)
-    closed = [other if other.how == "closed form" else predict(other.question) for other in others]
+    closed = [other if other.how == "analytical model" else predict(other.question) for other in others]
     helps = [one for one in (*gains.values(), *(_other(base, other) for other in closed)) if one.gain >= _LEAST]
     helps.sort(key=lambda one: -one.gain)
     if bound == "memory":
         return Explanation(bound, share, _memory_sentence(prediction), tuple(helps))
     sentence = _PARTS[bound].format(share=share)
-    if bound in ("wire", "latency"):
+    if bound in ("bandwidth", "latency"):
         sentence += _with_others(base, closed) + _even(base)
     return Explanation(bound, share, sentence + _most(helps), tuple(helps))
 
@@ -115,11 +115,11 @@ def _what_ifs(base: Prediction) -> Iterator[tuple[str, Help]]:
 def _wire_changes(question: Question) -> Iterator[tuple[str, float, str]]:
     place = question.place()
     if place.num_nodes > 1:
-        yield "links.rate", 2.0, "twice the network bandwidth"
+        yield "links.bandwidth", 2.0, "twice the network bandwidth"
         yield "links.latency", 0.5, "half the network latency"
     if len(set(place.nodes)) < place.num_ranks:
-        yield "inner.rate", 2.0, "twice the bandwidth inside nodes"
-        yield "inner.latency", 0.5, "half the latency inside nodes"
+        yield "intra_node.bandwidth", 2.0, "twice the bandwidth inside nodes"
+        yield "intra_node.latency", 0.5, "half the latency inside nodes"
 
 
 def _help(base: Prediction, words: str, cluster: Cluster) -> Help:
@@ -137,21 +137,22 @@ def _bound(prediction: Prediction, base: Prediction, gains: Mapping[str, Help]) 
         return "memory", worst.total / (worst.limit or worst.total)
     parts: dict[Bound, float] = {
         "compute": prediction.compute,
-        "wire": prediction.exposed_communication,
+        "bandwidth": prediction.exposed_communication,
         "wait": prediction.wait,
         "bubble": prediction.bubble,
         "codec": prediction.codec,
     }
     bound = max(parts, key=lambda one: parts[one])
     share = parts[bound] / prediction.step_time
-    if bound == "wire":
+    if bound == "bandwidth":
         rate, latency = (
             max(
-                (gains[f"{where}.{name}"].gain for where in ("links", "inner") if f"{where}.{name}" in gains), default=0
+                (gains[f"{where}.{name}"].gain for where in ("links", "intra_node") if f"{where}.{name}" in gains),
+                default=0,
             )
-            for name in ("rate", "latency")
+            for name in ("bandwidth", "latency")
         )
-        bound = "latency" if latency > rate else "wire"
+        bound = "latency" if latency > rate else "bandwidth"
     return (_of_compute(base) if bound == "compute" else bound), share
 
 
@@ -160,7 +161,7 @@ def _of_compute(base: Prediction) -> Bound:
     device = base.question.cluster.nodes[0].device
     kinds: tuple[tuple[Bound, str, float], ...] = (
         ("compute", "device.flops", 2.0),
-        ("memory traffic", "device.memory_rate", 2 * device.memory_rate),
+        ("memory traffic", "device.memory_bandwidth", 2 * device.memory_bandwidth),
         ("launches", "device.launch_overhead", device.launch_overhead / 2),
     )
     gains = {kind: _help(base, key, changed(base.question.cluster, key, value)).gain for kind, key, value in kinds}
@@ -170,11 +171,11 @@ def _of_compute(base: Prediction) -> Bound:
 def _even(base: Prediction) -> str:
     """At which rate of the wires several nodes are as fast as one."""
     question = base.question
-    alone, rate = one_node(question), value_of(question.cluster, "links.rate")
+    alone, rate = one_node(question), value_of(question.cluster, "links.bandwidth")
     if alone is None or rate is None:
         return ""
     throughput = predict(alone).throughput
-    value = break_even(question, "links.rate", lambda one: one.throughput - throughput, rate / 1e4, rate * 1e4)
+    value = break_even(question, "links.bandwidth", lambda one: one.throughput - throughput, rate / 1e4, rate * 1e4)
     if value is not None:
         return f"; faster than one node above {format_rate(value)}"
     return "" if base.throughput > throughput else "; slower than one node at any bandwidth"

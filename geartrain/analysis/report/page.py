@@ -176,7 +176,7 @@ def _configurations(runs: Sequence[Run]) -> str:
     same = len(versions) == 1
     parts = []
     for run in kept:
-        lines = {"folder": str(run.folder), "config": run.raw.get("config"), "closed_form": _form(run)}
+        lines = {"folder": str(run.folder), "config": run.raw.get("config"), "analytical": _form(run)}
         if not same:
             lines["versions"] = run.raw.get("versions")
         dumped = element("pre", text(json.dumps(plain(lines), indent=1, ensure_ascii=False)))
@@ -194,4 +194,4 @@ def _versions(run: Run) -> str:
 
 def _form(run: Run) -> object:
     """The closed form without its list of each rank's traffic, which is long and stands in run.json."""
-    return {key: value for key, value in (run.raw.get("closed_form") or {}).items() if key != "sent"}
+    return {key: value for key, value in (run.raw.get("analytical") or {}).items() if key != "sent"}

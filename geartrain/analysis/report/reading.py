@@ -175,7 +175,7 @@ def read_run(folder: Path) -> Run:
     """One run folder; TaskError when its run.json is damaged."""
     raw = _load(folder / RUN)
     summary, config = _object(raw.get("summary")), _object(raw.get("config"))
-    form = _object(raw.get("closed_form"))
+    form = _object(raw.get("analytical"))
     ranks = [_object(rank) for rank in _list(raw.get("ranks"))]
     rows = list(step_rows(folder))
     metrics = _object(summary.get("metrics"))
@@ -195,7 +195,7 @@ def read_run(folder: Path) -> Run:
         ],
         link_bytes={str(name): float(carried) for name, carried in _object(raw.get("link_bytes")).items()},
         notes=_damaged_files(folder, _object(raw.get("files"))),
-        raw={**raw, "closed_form": form},
+        raw={**raw, "analytical": form},
         folder=folder,
     )
 
@@ -239,7 +239,7 @@ def _common(summary: Object) -> dict[str, Any]:
         "exposed": _amount(summary.get("exposed_communication")) or 0.0,
         "wait": _amount(summary.get("wait")) or 0.0,
         "codec": _amount(summary.get("codec")),
-        "wire": _amount(summary.get("wire")),
+        "wire": _amount(summary.get("communication")),
         "hidden": _amount(summary.get("hidden_communication")),
         "residual": _amount(summary.get("residual_memory")),
         "bytes_sent": _amount(summary.get("bytes_sent_per_rank")),
@@ -248,7 +248,7 @@ def _common(summary: Object) -> dict[str, Any]:
         "final_loss": _number(summary.get("final_loss")),
         "metric": _number(summary.get("metric")),
         "time_to_target": _amount(summary.get("time_to_target")),
-        "closed_form": _amount(summary.get("closed_form_step_time")),
+        "closed_form": _amount(summary.get("analytical_step_time")),
     }
 
 

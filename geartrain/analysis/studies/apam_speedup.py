@@ -25,7 +25,7 @@ import numpy as np
 from geartrain.common.errors import ConfigurationError
 
 
-def speedup(workers: int, most: int = 20, reached: float = 11.42) -> float:
+def speedup(workers: int, max_workers: int = 20, reached: float = 11.42) -> float:
     """The speed-up of so many workers, where `most` workers have reached one that was measured.
 
     Args:
@@ -35,12 +35,14 @@ def speedup(workers: int, most: int = 20, reached: float = 11.42) -> float:
         >>> round(speedup(20), 2)
         11.42
     """
-    if not 1 < reached <= most:
-        raise ConfigurationError(f"a speed-up of {reached!r} with {most} workers is none; give one from 1 to {most}")
+    if not 1 < reached <= max_workers:
+        raise ConfigurationError(
+            f"a speed-up of {reached!r} with {max_workers} workers is none; give one from 1 to {max_workers}"
+        )
     low, high = 0.0, 1.0
     while high - low > 1e-12:  # more service, less speed-up
         middle = (low + high) / 2
-        low, high = (middle, high) if _speedup(most, middle) > reached else (low, middle)
+        low, high = (middle, high) if _speedup(max_workers, middle) > reached else (low, middle)
     return _speedup(workers, (low + high) / 2)
 
 

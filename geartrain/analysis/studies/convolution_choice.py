@@ -19,7 +19,7 @@ from geartrain.models import get_workload
 from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ROOFLINE
 
-DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_rate=240e9, source="recalled")
+DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_bandwidth=240e9, source="recalled")
 _COPIES = 3
 
 

@@ -77,10 +77,10 @@ def fused_step(
 
 
 def gain_over_buckets(
-    workload: str, alone: float, batch: int, startup: float, per_byte: float, threshold: float = 25e6
+    workload: str, single_throughput: float, batch: int, startup: float, per_byte: float, threshold: float = 25e6
 ) -> float:
     """How many times faster than wait-free backpropagation with the same groups, see `fused_step`."""
-    setting = (workload, alone, batch, startup, per_byte, threshold)
+    setting = (workload, single_throughput, batch, startup, per_byte, threshold)
     return fused_step("wfbp", *setting) / fused_step("dear", *setting)
 
 

@@ -72,8 +72,8 @@ MACHINES: Mapping[str, Machine] = {
 }
 
 _DEVICES: Mapping[str, Mapping[str, Any]] = {
-    "v100": {"name": "V100", "flops": {"fp32": "15.7 TFLOP/s", "fp16": "125 TFLOP/s"}, "memory_rate": "900 GB/s"},
-    "2080ti": {"name": "RTX-2080-Ti", "flops": {"fp32": "13.4 TFLOP/s"}, "memory_rate": "616 GB/s"},
+    "v100": {"name": "V100", "flops": {"fp32": "15.7 TFLOP/s", "fp16": "125 TFLOP/s"}, "memory_bandwidth": "900 GB/s"},
+    "2080ti": {"name": "RTX-2080-Ti", "flops": {"fp32": "13.4 TFLOP/s"}, "memory_bandwidth": "616 GB/s"},
 }
 
 _PRICES = {"v100": 10_000.0, "2080ti": 1_300.0}
@@ -155,7 +155,7 @@ def _cluster(machine_name: str, ranks: int) -> Cluster:
         {
             "base": "ethernet-10g",
             "nodes": [{"device": dict(_DEVICES[one.device])}],
-            "topology": {"wire": {"rate": f"{rate} B/s", "latency": _LATENCY}},
+            "topology": {"link": {"bandwidth": f"{rate} B/s", "latency": _LATENCY}},
         }
     )
 

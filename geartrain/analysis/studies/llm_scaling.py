@@ -67,14 +67,14 @@ def _weak(devices: Machines, ranks: int, model: Transformer = SIZES["7b"], tenso
 # Quantities
 
 
-def flop_per_token(*, size: str = "7b", length: int = 4096) -> float:
+def flop_per_token(*, size: str = "7b", seq_len: int = 4096) -> float:
     """Forward and backward of a token."""
-    return SIZES[size].flop_per_token(length)
+    return SIZES[size].flop_per_token(seq_len)
 
 
-def token_rate(*, mfu: float, devices: str, size: str = "7b", length: int = 4096) -> float:
+def token_rate(*, mfu: float, devices: str, size: str = "7b", seq_len: int = 4096) -> float:
     """Tokens per second of a device at an MFU."""
-    return mfu * Machines(cluster=load_cluster(_PRESETS[devices])).peak / flop_per_token(size=size, length=length)
+    return mfu * Machines(cluster=load_cluster(_PRESETS[devices])).peak / flop_per_token(size=size, seq_len=seq_len)
 
 
 def best_mfu(*, devices: str, ranks: int = 256, efficiency_of: str | None = None) -> float:
@@ -122,10 +122,10 @@ def tokens_per_joule(*, ranks: int, base: int, devices: str = "h100") -> float:
     return (1 + throughput_change(ranks=ranks, base=base, devices=devices)) / power_ratio()
 
 
-def tensor_gain(*, tensor: int, ranks: int, over: int = 1, devices: str = "h100") -> float:
+def tensor_gain(*, tp: int, ranks: int, over: int = 1, devices: str = "h100") -> float:
     """Tokens per second with a degree of tensor parallelism over those with another, 7B, the same ranks and batch."""
     one = generation(devices)
-    return _weak(one, ranks, tensor=over).time / _weak(one, ranks, tensor=tensor).time
+    return _weak(one, ranks, tensor=over).time / _weak(one, ranks, tensor=tp).time
 
 
 def strong_mfu(*, ranks: int, batch: int = 32, devices: str = "h100", size: str = "7b") -> float:

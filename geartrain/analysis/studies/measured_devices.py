@@ -50,7 +50,7 @@ def _seconds(device: str, workload: str, batch: int, efficiency: float, launch: 
         name=device,
         flops={"fp32": flops},
         memory=16 << 30,
-        memory_rate=memory_rate,
+        memory_bandwidth=memory_rate,
         launch_overhead=launch,
         source="measured, owensgroup/ml_perf_model",
     )

@@ -19,7 +19,7 @@ def slowest_rate(
     *,
     pairs: Literal["fast", "random", "ring"],
     workers: int = 14,
-    wires: Literal["drawn", "sites", "sites by half"] = "drawn",
+    links: Literal["drawn", "sites", "sites by half"] = "drawn",
     above: float = 3.0,
     back: int = 10,
 ) -> float:
@@ -37,7 +37,7 @@ def slowest_rate(
     draws, steps = _ROUNDS[pairs]
     slowest = []
     for seed in range(draws):
-        rates, judged = _drawn(workers, seed) if wires == "drawn" else _sites(by_half=wires == "sites by half")
+        rates, judged = _drawn(workers, seed) if links == "drawn" else _sites(by_half=links == "sites by half")
         peers = Peers(judged > above if pairs == "fast" else judged >= 0, window=back - 1, seed=seed)
         ring: Pairs = tuple((worker - 1, worker) for worker in range(len(rates)))
         slowest += [min(rates[i, j] for i, j in (ring if pairs == "ring" else peers.pairs(k))) for k in range(steps)]
@@ -53,8 +53,8 @@ def _drawn(workers: int, seed: int) -> tuple[Matrix, Matrix]:
 def _sites(*, by_half: bool) -> tuple[Matrix, Matrix]:
     """What the rate of a pair is, and by what it is judged."""
     topology = load_cluster("sites-14").topology
-    assert isinstance(topology, MatrixTopology), "sites are joined by wires of their own"
-    ways = np.array([[(rate or 0.0) / 1e6 for rate in row] for row in topology.rate])
+    assert isinstance(topology, MatrixTopology), "sites are joined by links of their own"
+    ways = np.array([[(rate or 0.0) / 1e6 for rate in row] for row in topology.bandwidth])
     lower = np.tril(ways)
     rates = np.minimum(ways, ways.T)
     return rates, lower + lower.T if by_half else rates

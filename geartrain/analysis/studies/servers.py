@@ -61,7 +61,7 @@ def _serial_time(devices: int, overhead: float) -> float:
     return _took(program, workers=devices, servers=0, rate=1e9, steps=1)
 
 
-def round_time(*, workload: str, workers: int, servers: int, rate: float, compute: float) -> float:
+def round_time(*, workload: str, workers: int, servers: int, bandwidth: float, compute: float) -> float:
     """Seconds of a round in which pushes and pulls travel beside computing, simulated.
 
     Args:
@@ -70,13 +70,13 @@ def round_time(*, workload: str, workers: int, servers: int, rate: float, comput
         compute: seconds of computing in a round.
     """
     program = _Round(size=parameter_bytes(workload=workload), workers=workers, servers=servers, compute=compute)
-    return _took(program, workers=workers, servers=servers, rate=rate, steps=_Round.steps)
+    return _took(program, workers=workers, servers=servers, rate=bandwidth, steps=_Round.steps)
 
 
-def fewest_servers(*, workload: str, workers: int, rate: float, compute: float) -> float:
+def fewest_servers(*, workload: str, workers: int, bandwidth: float, compute: float) -> float:
     """The fewest servers with which a round takes no longer than computing, simulated; up to one for each worker."""
     for servers in range(1, workers + 1):
-        seconds = round_time(workload=workload, workers=workers, servers=servers, rate=rate, compute=compute)
+        seconds = round_time(workload=workload, workers=workers, servers=servers, bandwidth=bandwidth, compute=compute)
         if seconds <= compute * (1 + _ROUNDING):
             return float(servers)
     raise ConfigurationError(
@@ -124,11 +124,11 @@ def _seconds(seconds: float) -> Work:
 
 def _took(program: Callable[[Context], None], *, workers: int, servers: int, rate: float, steps: int) -> float:
     """Seconds of a step of the slowest worker, on devices of 1 TFLOP/s round a switch without latency."""
-    device = Device(name="device", flops={"fp32": 1e12}, memory=1 << 40, memory_rate=1e15, source="chosen")
+    device = Device(name="device", flops={"fp32": 1e12}, memory=1 << 40, memory_bandwidth=1e15, source="chosen")
     cluster = Cluster(
         name="servers",
         nodes=(NodeGroup(count="any", device=device),),
-        topology=Star(wire=Wire(rate=rate, latency=0.0)),
+        topology=Star(link=Wire(bandwidth=rate, latency=0.0)),
         source="chosen",
     )
     places = (ServicePlace("server"),) * servers

@@ -14,7 +14,9 @@ from geartrain.distributed.parallel.uneven.list_scheduling import Channel, Times
 from geartrain.distributed.parallel.uneven.partitioner import UniformPrices, partition
 
 
-def iteration_time(*, forward: Sequence[float], backward: Sequence[float], channel: float, micro_batches: int) -> float:
+def iteration_time(
+    *, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int
+) -> float:
     """Seconds of one iteration by list ordering.
 
     Args:
@@ -22,13 +24,13 @@ def iteration_time(*, forward: Sequence[float], backward: Sequence[float], chann
         channel: of each channel for a micro-batch, each way; half duplex.
         micro_batches: M.
     """
-    return list_order(_times(forward, backward, channel), micro_batches).total
+    return list_order(_times(forward, backward, channel), num_microbatches).total
 
 
-def bound_used(*, forward: Sequence[float], backward: Sequence[float], channel: float, micro_batches: int) -> float:
+def bound_used(*, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int) -> float:
     """How much of its bound list ordering takes; arguments as for `iteration_time`."""
     times = _times(forward, backward, channel)
-    return list_order(times, micro_batches).total / times.bound(micro_batches)
+    return list_order(times, num_microbatches).total / times.bound(num_microbatches)
 
 
 def _times(forward: Sequence[float], backward: Sequence[float], channel: float) -> Times:
@@ -38,7 +40,14 @@ def _times(forward: Sequence[float], backward: Sequence[float], channel: float) 
 
 
 def order_gain(
-    *, work: float, handed_on: Sequence[float], places: str, fast: float, slow: float, stages: int, micro_batches: int
+    *,
+    work: float,
+    output_bytes: Sequence[float],
+    placement: str,
+    fast: float,
+    slow: float,
+    stages: int,
+    num_microbatches: int,
 ) -> float:
     """How many times as long a planner takes that leaves devices in the order of their numbers.
 
@@ -50,12 +59,12 @@ def order_gain(
         stages: of the pipeline, without replicas.
         micro_batches: M.
     """
-    rates = [[0.0 if a == b else fast if places[a] == places[b] else slow for b in range(len(places))]
-             for a in range(len(places))]  # fmt: skip
-    parts = len(handed_on)
-    prices = UniformPrices([work] * parts, [2 * work] * parts, handed_on, handed_on, [0.0] * parts, rates)
-    blind = _time(prices, range(len(places)), stages, micro_batches)
-    return blind / _time(prices, min_cut_order(rates), stages, micro_batches)
+    rates = [[0.0 if a == b else fast if placement[a] == placement[b] else slow for b in range(len(placement))]
+             for a in range(len(placement))]  # fmt: skip
+    parts = len(output_bytes)
+    prices = UniformPrices([work] * parts, [2 * work] * parts, output_bytes, output_bytes, [0.0] * parts, rates)
+    blind = _time(prices, range(len(placement)), stages, num_microbatches)
+    return blind / _time(prices, min_cut_order(rates), stages, num_microbatches)
 
 
 def _time(prices: UniformPrices, order: Sequence[int], stages: int, micro_batches: int) -> float:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from geartrain.models import get_workload
 
 
-def elements_per_second(rate: float, payload: int, header: int) -> float:
+def elements_per_second(bandwidth: float, payload: int, header: int) -> float:
     """Numbers of 32 bits that can be aggregated in a second: rate / (4 (1 + header / payload)).
 
     Args:
         rate: bytes per second.
         payload, header: bytes of a packet, the header with all that the wire adds.
     """
-    return rate / (4 * (1 + header / payload))
+    return bandwidth / (4 * (1 + header / payload))
 
 
 def gain_over_ring(num_workers: int) -> float:
@@ -21,7 +21,7 @@ def gain_over_ring(num_workers: int) -> float:
 
 
 def images_per_second(
-    workload: str, alone: float, num_workers: int, batch: int, rate: float, payload: int, header: int
+    workload: str, single_throughput: float, num_workers: int, batch: int, bandwidth: float, payload: int, header: int
 ) -> float:
     """Training throughput where nothing of the aggregation is hidden: W b / (W b / alone + T).
 
@@ -32,5 +32,5 @@ def images_per_second(
         rate, payload, header: as above.
     """
     images = num_workers * batch
-    aggregating = get_workload(workload).num_parameters / elements_per_second(rate, payload, header)
-    return images / (images / alone + aggregating)
+    aggregating = get_workload(workload).num_parameters / elements_per_second(bandwidth, payload, header)
+    return images / (images / single_throughput + aggregating)

@@ -29,18 +29,18 @@ DEFAULT_VALUES = 25
 
 MOST_VALUES = 10_000
 
-RUN_KEYS = ("ranks", "batch", "batch_per_rank")
+RUN_KEYS = ("ranks", "batch", "batch_per_worker")
 """What is varied of a run itself: whole numbers."""
 
 SETTING = "strategy."
 """What a key of a strategy's setting begins with."""
 
 _QUANTITY: Mapping[str, QuantityName] = {
-    "links.rate": "rate",
+    "links.bandwidth": "rate",
     "links.latency": "time",
-    "inner.rate": "rate",
-    "inner.latency": "time",
-    "device.memory_rate": "rate",
+    "intra_node.bandwidth": "rate",
+    "intra_node.latency": "time",
+    "device.memory_bandwidth": "rate",
     "device.memory": "size",
     "device.launch_overhead": "time",
 }
@@ -101,7 +101,7 @@ def parse_vary(text: str) -> Axis:
     """The axis that a text stands for; ConfigurationError says what is wrong with it."""
     key, equals, rest = (part.strip() for part in text.partition("="))
     if not (key and equals and rest):
-        raise ConfigurationError(f"--vary {text!r} has no values; write it like links.rate=1Gbit/s..100Gbit/s")
+        raise ConfigurationError(f"--vary {text!r} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s")
     _check_key(key)
     if ".." in rest:
         return _range(key, rest)
@@ -144,7 +144,7 @@ def _check_key(key: str) -> None:
     hint = f"; did you mean {near!r}?" if near else ""
     raise ConfigurationError(
         f"--vary {key!r} cannot be varied{hint}\n"
-        f"  known: {', '.join(known)}, {SETTING}SETTING, or a place of the cluster's file like topology.wire.rate"
+        f"  known: {', '.join(known)}, {SETTING}OPTION, or a key of the cluster's file like topology.link.bandwidth"
     )
 
 
@@ -231,7 +231,7 @@ def _same(key: str, text: str, quantities: Sequence[QuantityName | None]) -> Qua
 def _checked(axis: Axis) -> Axis:
     if axis.key in RUN_KEYS:
         if not (axis.whole and min(map(int, axis.values)) >= 1):
-            raise ConfigurationError(f"--vary {axis.key}: takes whole numbers from 1 on")
+            raise ConfigurationError(f"--vary {axis.key}: takes integers from 1 on")
         check_whole(f"--vary {axis.key}:", max(map(int, axis.values)), most=MOST_RANKS if axis.key == "ranks" else MOST)
     if axis.key in KEYS and not axis.numeric:
         raise ConfigurationError(f"--vary {axis.key}: takes numbers, not {axis.values[0]!r}")

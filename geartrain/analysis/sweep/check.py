@@ -20,16 +20,16 @@ _WRONG = 1e-3
 """Relative change in the wrong direction that is told: planners round."""
 
 _RISES: Mapping[str, int] = {
-    "links.rate": -1,
+    "links.bandwidth": -1,
     "links.latency": 1,
-    "inner.rate": -1,
-    "inner.latency": 1,
+    "intra_node.bandwidth": -1,
+    "intra_node.latency": 1,
     "device.flops": -1,
-    "device.memory_rate": -1,
+    "device.memory_bandwidth": -1,
     "device.launch_overhead": 1,
     "core.oversubscription": 1,
     "batch": 1,
-    "batch_per_rank": 1,
+    "batch_per_worker": 1,
 }
 """Which way a step time goes when a value rises."""
 
@@ -124,17 +124,17 @@ def _why_none(axis: Axis, line: Sequence[Prediction]) -> str:
     place = one.question.place()
     if key.startswith(SETTING):
         if key.removeprefix(SETTING) not in written(one.question.strategy):
-            return "it has no such setting"
-        return "its closed form does not depend on it here"
-    if key.startswith(("links", "inner", "core", "topology")):
-        if key.startswith(("links", "core", "topology.wire")) and place.num_nodes == 1:
+            return "it has no such option"
+        return "its analytical model does not depend on it here"
+    if key.startswith(("links", "intra_node", "core", "topology")):
+        if key.startswith(("links", "core", "topology.link")) and place.num_nodes == 1:
             return "all ranks are on one node"
         if not one.bytes_per_rank and not one.busiest:
             return "it sends nothing"
         if not any(each.exposed_communication for each in line):
             return "all communication is hidden behind compute"
         return "another link is the bottleneck"
-    if key in ("device.flops", "device.memory_rate", "device.launch_overhead"):
+    if key in ("device.flops", "device.memory_bandwidth", "device.launch_overhead"):
         if not isinstance(one.question.model, Roofline):
             return f"compute times come from {one.question.model}, not from the device"
         if one.exposed_communication > one.compute:

@@ -105,7 +105,7 @@ def _moved(question: Question, axis: Axis, value: Value, weak: bool) -> Question
         return replace(question, ranks=int(value), batch=batch)
     if axis.key == "batch":
         return replace(question, batch=int(value))
-    if axis.key == "batch_per_rank":
+    if axis.key == "batch_per_worker":
         return replace(question, batch=int(value) * question.ranks)
     if axis.key.startswith(SETTING):
         return _with_setting(question, axis, value)

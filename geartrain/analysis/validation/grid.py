@@ -78,9 +78,9 @@ class TaskOptions(Spec):
     """How a task is run: samples for each worker, and the device that is emulated."""
 
     task: str
-    samples: Annotated[int, Field(ge=1, le=MOST)]
+    batch_per_worker: Annotated[int, Field(ge=1, le=MOST)]
     flops: Annotated[float, BeforeValidator(parse_flops)]
-    memory_rate: Annotated[float, BeforeValidator(parse_rate)]
+    memory_bandwidth: Annotated[float, BeforeValidator(parse_rate)]
 
 
 class GridOptions(Spec):
@@ -99,9 +99,9 @@ class GridOptions(Spec):
     tasks: Annotated[tuple[str, ...], Field(min_length=1)]
     strategies: Annotated[tuple[str, ...], Field(min_length=1)]
     workers: Annotated[tuple[Annotated[int, Field(ge=2, le=MOST_RANKS)], ...], Field(min_length=1)]
-    rates: tuple[Annotated[float, BeforeValidator(parse_rate)], ...] = ()
+    bandwidths: tuple[Annotated[float, BeforeValidator(parse_rate)], ...] = ()
     steps: Annotated[int, Field(ge=2, le=MOST)]
-    samples: Annotated[int, Field(ge=1, le=MOST)] | None = None
+    batch_per_worker: Annotated[int, Field(ge=1, le=MOST)] | None = None
     quick: bool = False
     judged: bool = True
     overrides: Overrides = Overrides()
@@ -112,8 +112,8 @@ class GridFile(Spec):
 
     seed: Annotated[int, Field(ge=0, le=MOST_SEED)] = 0
     trust: Trust = Trust()
-    bars: Bars = Bars()
-    wire: WireOptions = WireOptions()
+    thresholds: Bars = Bars()
+    link: WireOptions = WireOptions()
     task: tuple[TaskOptions, ...]
     grid: Annotated[tuple[GridOptions, ...], Field(min_length=1)]
 
@@ -189,7 +189,7 @@ def _cases_of(file: GridFile, grid: GridOptions) -> Iterator[Case]:
                         task=task,
                         cluster=cluster,
                         workers=workers,
-                        batch=(grid.samples or known[task].samples) * workers,
+                        batch=(grid.batch_per_worker or known[task].batch_per_worker) * workers,
                         steps=grid.steps,
                         seed=file.seed,
                     )
@@ -202,16 +202,16 @@ def _strategies(texts: Sequence[str]) -> list[Strategy]:
 
 def _clusters(file: GridFile, grid: GridOptions, task: TaskOptions) -> list[Cluster]:
     if grid.engine == "real":
-        if grid.rates or grid.overrides != Overrides():
-            raise ConfigurationError(f"grid {grid.name!r} runs on this machine: leave out its rates and overrides")
+        if grid.bandwidths or grid.overrides != Overrides():
+            raise ConfigurationError(f"grid {grid.name!r} runs on this machine: leave out its bandwidths and overrides")
         return [load_cluster("local")]
-    if not grid.rates:
-        raise ConfigurationError(f"grid {grid.name!r} is emulated: give the rates of its wires")
+    if not grid.bandwidths:
+        raise ConfigurationError(f"grid {grid.name!r} is emulated: give the bandwidths of its links")
     device = Device(
         name="emulated",
         flops={"fp32": task.flops},
         memory=16 << 30,
-        memory_rate=task.memory_rate,
+        memory_bandwidth=task.memory_bandwidth,
         source="chosen: slow enough that sleeping is longer than this host's numerics",
     )
     try:
@@ -220,10 +220,10 @@ def _clusters(file: GridFile, grid: GridOptions, task: TaskOptions) -> list[Clus
                 name=format_rate(rate).replace(" ", "-").replace("/", "-per-"),
                 source="chosen, fixed before measuring",
                 nodes=(NodeGroup(count="any", device=device),),
-                topology=Star(wire=Wire(rate=rate, latency=file.wire.latency, mtu=file.wire.mtu)),
+                topology=Star(link=Wire(bandwidth=rate, latency=file.link.latency, mtu=file.link.mtu)),
                 overrides=grid.overrides,
             )
-            for rate in grid.rates
+            for rate in grid.bandwidths
         ]
     except (GeartrainError, ValidationError) as error:
         raise ConfigurationError(f"grid {grid.name!r} describes no cluster: {error}") from error

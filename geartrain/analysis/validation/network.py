@@ -35,7 +35,7 @@ BAR = 1e-9
 LOADS, QUICK_LOADS = 60, 8
 """Random loads for each topology and check."""
 
-_DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_rate=1.0, source="no device computes here")
+_DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0, source="no device computes here")
 
 
 @dataclass(frozen=True)
@@ -109,13 +109,13 @@ def _row(kind: str, name: str, found: Sequence[tuple[int, float]]) -> list[Value
 
 
 def _cluster(topology: Star | TwoLevel | Matrix, overrides: Sequence[WireOverride] = ()) -> Cluster:
-    count = len(topology.rate) if isinstance(topology, Matrix) else "any"
+    count = len(topology.bandwidth) if isinstance(topology, Matrix) else "any"
     return Cluster(
         name="random",
         source="drawn at random",
         nodes=(NodeGroup(count=count, device=_DEVICE),),
         topology=topology,
-        overrides=Overrides(wires=tuple(overrides)),
+        overrides=Overrides(links=tuple(overrides)),
     )
 
 
@@ -126,7 +126,7 @@ def _rate(rng: random.Random) -> float:
 
 def _star(rng: random.Random) -> Place:
     num_nodes, rate = rng.randint(3, 12), _rate(rng)
-    topology = build(_cluster(Star(wire=Wire(rate=rate, latency=0.0))), num_nodes)
+    topology = build(_cluster(Star(link=Wire(bandwidth=rate, latency=0.0))), num_nodes)
     return Place(topology, [(source, 0) for source in range(1, num_nodes)], rate, rate)
 
 
@@ -134,12 +134,12 @@ def _unequal(rng: random.Random) -> Place:
     """Every wire has a rate of its own each way; the slowest is the one down to node 0."""
     num_nodes, rate = rng.randint(3, 12), _rate(rng)
     wires = [
-        WireOverride(node=node, direction=way, rate=rate * rng.uniform(1.0, 30.0))
+        WireOverride(node=node, direction=way, bandwidth=rate * rng.uniform(1.0, 30.0))
         for node in range(num_nodes)
         for way in ("up", "down")
     ]
-    wires.append(WireOverride(node=0, direction="down", rate=rate))
-    topology = build(_cluster(Star(wire=Wire(rate=rate, latency=0.0)), wires), num_nodes)
+    wires.append(WireOverride(node=0, direction="down", bandwidth=rate))
+    topology = build(_cluster(Star(link=Wire(bandwidth=rate, latency=0.0)), wires), num_nodes)
     return Place(topology, [(source, 0) for source in range(1, num_nodes)], rate, rate)
 
 
@@ -155,8 +155,8 @@ def _large(rng: random.Random) -> Place:
 
 
 def _tree(per_leaf: int, leaves: int, rate: float, oversubscription: float) -> Place:
-    wire = Wire(rate=rate, latency=0.0)
-    two_level = TwoLevel(wire=wire, nodes_per_switch=per_leaf, oversubscription=oversubscription)
+    wire = Wire(bandwidth=rate, latency=0.0)
+    two_level = TwoLevel(link=wire, nodes_per_switch=per_leaf, oversubscription=oversubscription)
     topology = build(_cluster(two_level), per_leaf * leaves)
     pairs = [(node, per_leaf + node) for node in range(per_leaf)]
     return Place(topology, pairs, per_leaf * rate / oversubscription, rate)
@@ -167,7 +167,7 @@ def _matrix(rng: random.Random) -> Place:
     num_nodes = rng.randint(2, 6)
     rates = [[None if i == j else _rate(rng) for j in range(num_nodes)] for i in range(num_nodes)]
     latencies = [[None if i == j else 0.0 for j in range(num_nodes)] for i in range(num_nodes)]
-    topology = build(_cluster(Matrix(rate=rates, latency=latencies)), num_nodes)
+    topology = build(_cluster(Matrix(bandwidth=rates, latency=latencies)), num_nodes)
     shared = rates[0][1]
     assert shared is not None, "nodes 0 and 1 are two"
     return Place(topology, [(0, 1)] * rng.randint(2, 8), shared, math.inf)
@@ -175,7 +175,7 @@ def _matrix(rng: random.Random) -> Place:
 
 _KINDS: Mapping[str, Callable[[random.Random], Place]] = {
     "star": _star,
-    "star, unequal wires": _unequal,
+    "star, unequal links": _unequal,
     "two levels, oversubscribed": _two_level,
     "matrix": _matrix,
 }
@@ -235,8 +235,8 @@ def _certified(place: Place, rng: random.Random, num_flows: int) -> tuple[int, f
 
 
 _CHECKS: Mapping[str, Callable[[Place, random.Random], tuple[int, float]]] = {
-    "no link shared: closed form": _apart,
-    "one link decides: closed form": _one_link,
+    "no link shared: analytical model": _apart,
+    "one link decides: analytical model": _one_link,
     "fair at every change": _fair,
 }
 

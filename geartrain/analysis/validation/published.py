@@ -90,17 +90,17 @@ class Figure(Spec):
     """
 
     name: Text
-    setting: Text
+    setup: Text
     published: Annotated[float, BeforeValidator(_number)]
-    where: Text
+    location: Text
     origin: Literal["read", "recalled", "derived"]
     tolerance: Annotated[float, Field(ge=0)] | None = None
     kind: Literal["equal", "at_least", "at_most"] = "equal"
-    other: Annotated[float, BeforeValidator(_number)] | None = None
+    other_bound: Annotated[float, BeforeValidator(_number)] | None = None
     fitted: bool = False
     predict: Annotated[Text, AfterValidator(_target)]
-    given: Mapping[str, Any] = Field(default_factory=dict)
-    missed: Text | None = None
+    args: Mapping[str, Any] = Field(default_factory=dict)
+    known_miss: Text | None = None
 
     @model_validator(mode="after")
     def _comparable(self) -> Figure:
@@ -108,10 +108,12 @@ class Figure(Spec):
             raise ValueError('needs a tolerance, like tolerance = 0.10, or kind = "at_least" or "at_most"')
         if self.kind == "equal" and self.published == 0:
             raise ValueError("an error relative to 0 means nothing; give a figure that is not 0, or a bound")
-        if self.kind == "equal" and self.other is not None:
-            raise ValueError('only a bound has another side; leave out other, or give kind = "at_least" or "at_most"')
-        if self.kind != "equal" and self.other is None and self.published <= 0:
-            raise ValueError("a bound of 0 or less needs its other side too; give other")
+        if self.kind == "equal" and self.other_bound is not None:
+            raise ValueError(
+                'only a bound has another side; leave out other_bound, or give kind = "at_least" or "at_most"'
+            )
+        if self.kind != "equal" and self.other_bound is None and self.published <= 0:
+            raise ValueError("a bound of 0 or less needs its other side too; give other_bound")
         low, high = self.range
         if low > high:
             raise ValueError(f"its sides are the wrong way round: at least {low:g} and at most {high:g}")
@@ -123,9 +125,9 @@ class Figure(Spec):
         slack = (self.tolerance or 0.0) * abs(self.published)
         low, high = self.published - slack, self.published + slack
         if self.kind == "at_least":
-            return low, self.published * _FAR if self.other is None else self.other
+            return low, self.published * _FAR if self.other_bound is None else self.other_bound
         if self.kind == "at_most":
-            return self.published / _FAR if self.other is None else self.other, high
+            return self.published / _FAR if self.other_bound is None else self.other_bound, high
         return low, high
 
     @property
@@ -159,7 +161,7 @@ class Figure(Spec):
     def predicted(self) -> float:
         """What the function of `predict` returns; whatever it raises, it raises."""
         with named_by_data():
-            value = function_named(self.predict)(**self.given)
+            value = function_named(self.predict)(**self.args)
         if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
             raise ConfigurationError(f"{self.predict} returned {value!r}; expected a finite number")
         return float(value)
@@ -212,7 +214,7 @@ def check_published(folder: Path, only: Collection[str] = (), whole: bool = Fals
     rows = [_row(paper, figure) for paper, figure in figures]
     missed = [row for row in rows if row[-1] not in (HOLDS, KNOWN)]
     known = [
-        (paper.paper, figure.missed) for (paper, figure), row in zip(figures, rows, strict=True) if row[-1] == KNOWN
+        (paper.paper, figure.known_miss) for (paper, figure), row in zip(figures, rows, strict=True) if row[-1] == KNOWN
     ]
     return Section(
         title="Published figures: predicted against published",
@@ -232,7 +234,12 @@ def check_published(folder: Path, only: Collection[str] = (), whole: bool = Fals
 
 def _counts(rows: Sequence[list[Value]]) -> Iterator[str]:
     """How many figures of each kind of evidence hold, by what predicts them."""
-    words = {"measured": "measured figures", "bound": "bounds", "derived": "closed forms", "fitted": "fitted figures"}
+    words = {
+        "measured": "measured figures",
+        "bound": "bounds",
+        "derived": "analytical models",
+        "fitted": "fitted figures",
+    }
     for by, who in (("commands", "code that commands run"), ("formula", "formulas for one paper")):
         verdicts = {kind: [row[-1] for row in rows if (row[2], row[3]) == (kind, by)] for kind in words}
         told = [f"{those.count(HOLDS)} of {len(those)} {words[kind]}" for kind, those in verdicts.items() if those]
@@ -268,7 +275,7 @@ def _row(paper: Paper, figure: Figure) -> list[Value]:
     predicted: float | None = None
     try:
         predicted = figure.predicted()
-        verdict = HOLDS if figure.holds(predicted) else KNOWN if figure.missed else MISSED
+        verdict = HOLDS if figure.holds(predicted) else KNOWN if figure.known_miss else MISSED
     except (Exception, SystemExit) as problem:  # fails in whatever way: it is missed, and the others go on
         verdict = f"{UNPREDICTED}: {_reason(problem)}"
     error = None

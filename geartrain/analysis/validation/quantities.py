@@ -81,12 +81,12 @@ class Setting:
     simulate: bool = False
     steps: int = 3
     compute: str = "roofline"
-    alone: float | None = None
+    single_throughput: float | None = None
 
     def single(self, batch: int) -> Setting:
         """One worker alone on the same devices."""
         _, cluster, _ = self.made()
-        return replace(self, strategy=_SINGLE, ranks=1, batch=batch, cluster=cluster, alone=None)
+        return replace(self, strategy=_SINGLE, ranks=1, batch=batch, cluster=cluster, single_throughput=None)
 
     def made(self) -> tuple[Strategy, Cluster, Workload]:
         """The values that the plain ones stand for."""
@@ -96,11 +96,11 @@ class Setting:
         return strategy, self._calibrated(cluster, workload), workload
 
     def _calibrated(self, cluster: Cluster, workload: Workload) -> Cluster:
-        if self.alone is None:
+        if self.single_throughput is None:
             return cluster
         samples = equal(self.batch, self.ranks, 0)
         modelled = parse(_SINGLE).cost(workload, Placement(cluster, 1), samples).step_time
-        speed = modelled * self.alone / samples
+        speed = modelled * self.single_throughput / samples
         faster = NodeOverride(node="all", speed=speed * Placement(cluster, 1).speed(0))
         overrides = cluster.overrides.model_copy(update={"nodes": (*cluster.overrides.nodes, faster)})
         return cluster.model_copy(update={"overrides": overrides})
@@ -131,7 +131,7 @@ def memory(**setting: Any) -> float:
     """Bytes on the worker that needs most; ConfigurationError for a simulated step, whose tensors are not there."""
     found = step_of(setting_of(setting)).memory
     if found is None:
-        raise ConfigurationError("memory is what closed forms say; leave `simulate` out of the figure's setting")
+        raise ConfigurationError("memory is what analytical models say; leave `simulate` out of the figure's setting")
     return float(found)
 
 
@@ -141,7 +141,7 @@ def throughput(**setting: Any) -> float:
     return one.batch / step_of(one).time
 
 
-def speedup(*, against: str | Mapping[str, Any] = _SINGLE, scaling: Scaling = "weak", **setting: Any) -> float:
+def speedup(*, baseline: str | Mapping[str, Any] = _SINGLE, scaling: Scaling = "weak", **setting: Any) -> float:
     """How many times as fast as one worker, or as another strategy.
 
     Args:
@@ -152,8 +152,8 @@ def speedup(*, against: str | Mapping[str, Any] = _SINGLE, scaling: Scaling = "w
     one = setting_of(setting)
     if scaling not in get_args(Scaling):
         raise UnknownName("scaling", scaling, get_args(Scaling))
-    if against != _SINGLE:
-        return step_of(replace(one, strategy=against)).time / step_of(one).time
+    if baseline != _SINGLE:
+        return step_of(replace(one, strategy=baseline)).time / step_of(one).time
     batch = one.batch if scaling == "strong" else equal(one.batch, one.ranks, 0)
     alone = batch / step_of(one.single(batch)).time
     return one.batch / step_of(one).time / alone
@@ -294,7 +294,7 @@ def workload_of(table: Mapping[str, Any]) -> Workload:
     numel, tensors = table.get("parameters"), table.get("tensors", 1)
     if not (isinstance(numel, int) and isinstance(tensors, int) and 1 <= tensors <= numel):
         raise ConfigurationError(
-            f"a workload has whole numbers of parameters and tensors, at least one each, not {numel!r} and {tensors!r}"
+            f"a workload has integers of parameters and tensors, at least one each, not {numel!r} and {tensors!r}"
         )
     forward = parse_flop(table.get("forward", "0 FLOP"))
     backward = parse_flop(table["backward"]) if "backward" in table else 2 * forward

@@ -101,7 +101,7 @@ def describe(outcome: Outcome) -> str:
 
 def runs_section(engine: str, file: GridFile, outcomes: Sequence[Outcome]) -> Section:
     """The errors of all cells, the order of strategies, and the bars that were missed."""
-    bars = judge(outcomes, file.trust, file.bars)
+    bars = judge(outcomes, file.trust, file.thresholds)
     taus = [(group, tau_of(cells)) for group, cells in grouped(outcomes).items()]
     missed = [bar for bar in bars if not bar.met]
     return Section(
@@ -121,7 +121,7 @@ def runs_section(engine: str, file: GridFile, outcomes: Sequence[Outcome]) -> Se
         missed=len(missed),
         details={
             "cells": [_judged(one, why_not(one, file.trust)) for one in outcomes],
-            "bars": [vars(bar) for bar in bars],
+            "thresholds": [vars(bar) for bar in bars],
             "order": [{"group": list(group), "tau": tau} for group, tau in taus],
         },
     )

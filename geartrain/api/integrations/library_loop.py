@@ -63,7 +63,7 @@ class LibraryLoop:
         if len(optimizers) != 1:
             raise StrategyError(
                 f"{self.strategy.name} follows one optimizer, and the model has {len(optimizers)}.\n"
-                "  train all parameters with one optimizer, in groups if they need settings of their own"
+                "  train all parameters with one optimizer, in groups if they need options of their own"
             )
         ctx = init()
         block = attach(
@@ -71,7 +71,7 @@ class LibraryLoop:
             model,
             optimizers[0],
             ctx,
-            accumulate=accumulate,
+            num_microbatches=accumulate,
             skip_unused=self._skip_unused,
             last_backward=last_backward,
         )
@@ -163,7 +163,7 @@ class LibraryLoop:
         if not saved:
             if attached(self._stepper).state_dict():
                 warnings.warn(
-                    f"there is no state of {self.strategy.name} in {str(folder)!r}, so the strategy starts anew from "
+                    f"there is no state of {self.strategy.name} in {str(folder)!r}, so the strategy restarts from "
                     "the weights of the checkpoint",
                     stacklevel=2,
                 )
@@ -171,7 +171,7 @@ class LibraryLoop:
         if len(saved) != _numbers(saved[0])[1]:
             raise StrategyError(
                 f"{str(folder)!r} has the state of {len(saved)} of {_numbers(saved[0])[1]} workers; copy those of all "
-                "machines into it, or move it away to start the strategy anew from the weights of the checkpoint"
+                "machines into it, or move it away to restart the strategy from the weights of the checkpoint"
             )
         states = _States(saved)
         ctx = self._ctx

@@ -104,7 +104,7 @@ def _check_out(out: Path, force: bool) -> None:
     there = [path for path in (out, _table_path(out)) if path.exists()]
     if there and not force:
         raise ConfigurationError(
-            f"{' and '.join(map(str, there))} exist(s) already; give --force to overwrite, or another name"
+            f"{' and '.join(map(str, there))} exist(s) already; give --overwrite to overwrite, or another name"
         )
 
 
@@ -248,12 +248,13 @@ def _device_lines(cluster: Cluster) -> Iterator[str]:
         device = group.device
         flops = ", ".join(f"{name} {format_flops(rate)}" for name, rate in device.flops.items())
         yield (
-            f"{group.name} ({group.count}): {device.name}, {flops}; memory {format_rate(device.memory_rate, 'B')}; "
+            f"{group.name} ({group.count}): {device.name}, {flops}; "
+            f"memory {format_rate(device.memory_bandwidth, 'B')}; "
             f"launch {format_time(device.launch_overhead)}"
         )
     measured = cluster.measured
-    if measured is not None and measured.reduction_rate is not None:
-        yield f"reduction: {format_rate(measured.reduction_rate, 'B')} when adding two tensors"
+    if measured is not None and measured.reduction_bandwidth is not None:
+        yield f"reduction: {format_rate(measured.reduction_bandwidth, 'B')} when adding two tensors"
     if measured is not None and measured.tiny_all_reduce is not None:
         yield f"all-reduce of 4 bytes: {format_time(measured.tiny_all_reduce)}"
 
@@ -270,7 +271,7 @@ def _pairs_table(cluster: Cluster) -> TextTable:
             str(pair.target),
             time_text(pair.latency),
             time_text(route.latency),
-            format_rate(pair.rate),
+            format_rate(pair.bandwidth),
             format_rate(place.rate(pair.source, pair.target)),
         )
     return table
@@ -292,7 +293,7 @@ def _collectives_table(found: Calibration) -> TextTable:
             measured.kind,
             format_size(measured.size, binary=True),
             time_text(measured.time),
-            time_text(measured.least),
+            time_text(measured.min_time),
             format_rate(measured.algorithm_bandwidth()),
             format_rate(measured.bus_bandwidth(ranks)),
             time_text(one.simulated),
@@ -344,7 +345,7 @@ def _plain(found: Calibration) -> dict[str, Any]:
                 "bus_bandwidth": one.measured.bus_bandwidth(ranks),
                 "simulated": one.simulated,
                 "error": one.error,
-                "error_of_least": one.error_of_least,
+                "error_of_min": one.error_of_least,
             }
             for one in found.predictions
         ],

@@ -77,7 +77,7 @@ def calibrate(
         int | None,
         typer.Option(metavar="N", help="With --task: batch size per worker. (default: 32)"),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite files that exist.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Overwrite files that exist.")] = False,
     quick: Annotated[
         bool, typer.Option("--quick", help="Fewer repeats and sizes: takes seconds, less accurate.")
     ] = False,
@@ -105,12 +105,12 @@ def calibrate(
             task=task,
             batch=batch,
             others=tuple(others),
-            force=force,
+            force=overwrite,
             quick=quick,
         )
         raise typer.Exit(profiling.make_profile(wanted, as_json))
     from geartrain.cli.commands.calibrate import Asked
     from geartrain.cli.commands.calibrate import calibrate as run_calibration
 
-    asked = Asked(ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, force=force, quick=quick)
+    asked = Asked(ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, force=overwrite, quick=quick)
     raise typer.Exit(run_calibration(asked, as_json))

@@ -45,14 +45,14 @@ class Asked:
     evaluate_every: int = 0
     charge_evaluation: bool = False
     jobs: int | None = None
-    patience: str | None = None
+    timeout: str | None = None
     max_restarts: int = 0
     resized_from: str | None = None
-    shares: str | None = None
+    batch_split: str | None = None
 
     def kept(self) -> dict[str, Any]:
         """What decides how a grid goes, and is kept with it; not where it is, nor how it is done."""
-        how = ("out", "resume", "jobs", "patience", "max_restarts")
+        how = ("out", "resume", "jobs", "timeout", "max_restarts")
         return {name: value for name, value in asdict(self).items() if name not in how}
 
 
@@ -95,12 +95,13 @@ def again(asked: Asked, given: Collection[str]) -> Asked:
 
     Its runs may go on with another number of workers, and then keep their global batch.
     """
-    assert asked.resume is not None, "there is a folder to go on with"
+    assert asked.resume is not None, "there is a folder to continue with"
     grid = read_grid(asked.resume)
     before = grid["asked"]
     if not before:
         raise ConfigurationError(
-            f"the grid in {str(asked.resume)!r} was begun in Python: go on with the same call of geartrain.compare and "
+            f"the grid in {str(asked.resume)!r} was begun in Python: "
+            f"continue with the same call of geartrain.compare and "
             "resume=True"
         )
     batches = {cell["batch"] for cell in grid["cells"].values()}
@@ -120,7 +121,7 @@ def again(asked: Asked, given: Collection[str]) -> Asked:
     if different:
         raise ConfigurationError(
             f"the grid in {str(asked.resume)!r} was started with other options: {'; '.join(different)}\n"
-            f"  go on with --resume {asked.resume} alone, or start a new one in another folder"
+            f"  continue with --resume {asked.resume} alone, or start a new one in another folder"
         )
     there = {name: before.get(name, value) for name, value in now.items()}
     return replace(asked, **there, out=asked.resume)
@@ -140,7 +141,7 @@ def build(asked: Asked) -> Grid:
         out=asked.out,
         resume=asked.resume is not None,
         jobs=asked.jobs,
-        patience=asked.patience,
+        patience=asked.timeout,
         max_restarts=asked.max_restarts,
         resized_from=numbers(asked.resized_from) if asked.resized_from else (),
         asked=asked.kept(),
@@ -158,5 +159,5 @@ def _runs(asked: Asked) -> list[Run]:
         batch=asked.batch,
         engine=asked.engine,
         compute=asked.compute,
-        shares=asked.shares,
+        shares=asked.batch_split,
     )

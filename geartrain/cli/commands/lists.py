@@ -62,7 +62,7 @@ def workloads() -> list[Row]:
 def _own_settings(settings: Mapping[str, Any]) -> str:
     """Like "; settings: length=1024, attention=explicit|fused"."""
     shown = (f"{key}={'|'.join(value) if isinstance(value, tuple) else value}" for key, value in settings.items())
-    return f"; settings: {', '.join(shown)}" if settings else ""
+    return f"; options: {', '.join(shown)}" if settings else ""
 
 
 LISTS: Mapping[str, Callable[[], list[Row]]] = {
@@ -102,7 +102,7 @@ def _show_by_effect(rows: Sequence[Row]) -> None:
         console.print()
     going_on = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
     console.print(f"If a worker fails, these continue with the others: {going_on}.", markup=False, soft_wrap=True)
-    console.print("`geartrain strategies NAME` shows the update rule, cost, settings and paper of one.", markup=False)
+    console.print("`geartrain strategies NAME` shows the update rule, cost, options and paper of one.", markup=False)
 
 
 def first_line(value: Any) -> str:

@@ -13,7 +13,7 @@ EPILOG = (
     "Examples:\n\n"
     "geartrain plan --workload gpt2-xl --cluster dgx-a100 --ranks 64\n\n"
     "geartrain plan --workload resnet50 --cluster ethernet-10g --ranks 16 --batch 512 --out runs/plan\n\n"
-    "geartrain plan --workload vgg16 --cluster ethernet-1g --ranks 32 --efficiency 0.8 --statistics runs/digits"
+    "geartrain plan --workload vgg16 --cluster ethernet-1g --ranks 32 --min-efficiency 0.8 --statistics runs/digits"
 )
 
 
@@ -32,7 +32,7 @@ def plan(
             show_default=False,
         ),
     ] = None,
-    efficiency: Annotated[
+    min_efficiency: Annotated[
         float,
         typer.Option(metavar="X", help="Lowest accepted scaling efficiency, 0 to 1: fewer workers are used if needed."),
     ] = 0.0,
@@ -63,7 +63,7 @@ def plan(
         cluster=cluster,
         workers=ranks,
         batch=batch,
-        efficiency=efficiency,
+        efficiency=min_efficiency,
         statistics=statistics,
         compute=compute,
     )

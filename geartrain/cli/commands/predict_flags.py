@@ -18,7 +18,8 @@ Workload = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
-        help="A built-in model (geartrain workloads), NAME:dtype=bf16,checkpointing=blocks, hf:ID or FILE.py:FUNCTION.",
+        help="A built-in model (geartrain workloads), NAME:dtype=bf16,activation_checkpoint=blocks, "
+        "hf:ID or FILE.py:FUNCTION.",
         show_default=False,
     ),
 ]
@@ -49,7 +50,7 @@ Shares = Annotated[
         show_default=False,
     ),
 ]
-Simulate = Annotated[bool, typer.Option("--simulate", help="Simulate a few steps instead of using closed forms.")]
+Simulate = Annotated[bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 
 
@@ -69,9 +70,9 @@ def predict(
         str, typer.Option(metavar="LIST", help="Numbers of workers, comma-separated; servers are extra.")
     ] = "1,2,4,8",
     batch: Batch = None,
-    batch_per_rank: BatchPerRank = None,
+    batch_per_worker: BatchPerRank = None,
     compute: Compute = None,
-    shares: Shares = None,
+    batch_split: Shares = None,
     simulate: Simulate = False,
     as_json: Json = False,
 ) -> None:
@@ -94,8 +95,8 @@ def predict(
         strategies=strategies,
         workers=numbers(ranks),
         batch=batch,
-        batch_per_worker=batch_per_rank,
+        batch_per_worker=batch_per_worker,
         compute=compute,
-        shares=shares,
+        shares=batch_split,
     )
     raise typer.Exit(run_predictions(questions(asked), simulate, as_json))

@@ -81,7 +81,7 @@ def _check(asked: Asked) -> None:
         raise ConfigurationError("--task measures operations on this machine, --trace reads what ran; give one of them")
     check_file(asked.out)
     if asked.out.exists() and not asked.force:
-        raise ConfigurationError(f"{asked.out} exists already; give --force to overwrite it, or another name")
+        raise ConfigurationError(f"{asked.out} exists already; give --overwrite to overwrite it, or another name")
 
 
 def _traced(asked: Asked) -> Profile:
@@ -120,7 +120,7 @@ def _measured(asked: Asked) -> Profile:
 def _lines(profile: Profile) -> Iterator[str]:
     device, over = profile.device, profile.overheads
     flops = ", ".join(f"{name} {format_flops(rate)}" for name, rate in device.flops.items())
-    yield f"{device.name}: {flops}; memory {format_rate(device.memory_rate, 'B')}"
+    yield f"{device.name}: {flops}; memory {format_rate(device.memory_bandwidth, 'B')}"
     lanes = "host and device in parallel" if profile.queued else "host and device in sequence"
     host = over.between + over.before.get("default", 0.0) + over.launch
     yield f"{lanes}; of an operation the host takes {format_time(host)} before its kernel"

@@ -17,8 +17,8 @@ from geartrain.perf.cluster import (
     origin_of,
 )
 
-_NO_CONSTANTS = ("name", "summary", "source", "origins", "measured", "shares")
-_NAMES = ("name", "kind", "source", "node", "direction", "both_ways")  # say which constant, and are none
+_NO_CONSTANTS = ("name", "summary", "source", "origins", "measured", "batch_split")
+_NAMES = ("name", "kind", "source", "node", "direction", "bidirectional")  # say which constant, and are none
 _NO_ORIGIN = "no source given"
 
 

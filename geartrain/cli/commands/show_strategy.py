@@ -53,8 +53,8 @@ def show(text: str, as_json: bool) -> None:
         if told[name]:  # a strategy of one's own may leave parts out
             console.print(f"\n{name}", style="bold")
             console.print(_indented(told[name]), markup=False, soft_wrap=True)
-    console.print("\nsettings" if told["settings"] else "\nno settings", style="bold")
-    for name, setting in told["settings"].items():
+    console.print("\nsettings" if told["options"] else "\nno options", style="bold")
+    for name, setting in told["options"].items():
         console.print(f"  {name} = {setting['value']}", markup=False, soft_wrap=True)
         meaning = textwrap.wrap(setting["meaning"], min(console.width, 120) - 6)
         console.print(_indented("\n".join(meaning), 6), style="dim", markup=False, soft_wrap=True)
@@ -86,7 +86,7 @@ def describe(strategy: Strategy) -> dict[str, Any]:
         "rule": "\n\n".join(body[:costs]),
         "cost": "\n\n".join(body[costs:uses]),
         "when to use": "\n\n".join(body[uses:]),
-        "settings": settings,
+        "options": settings,
         "equivalences": _limits(strategy),
         "lost worker": ON_LOST_WORKER[strategy.on_lost_worker],
         "resize": ON_RESIZE[strategy.on_resize],

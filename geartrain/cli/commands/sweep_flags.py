@@ -12,8 +12,8 @@ from geartrain.cli.commands.predict_flags import Batch, BatchPerRank, Compute, J
 EPILOG = (
     "Examples:\n\n"
     "geartrain sweep --workload vgg16 --strategies synchronous,parameter_server:servers=4,dear "
-    "--vary links.rate=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
-    "geartrain sweep --workload resnet50 --strategies synchronous,dear --vary links.rate=1Gbit/s..100Gbit/s:12 "
+    "--vary links.bandwidth=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
+    "geartrain sweep --workload resnet50 --strategies synchronous,dear --vary links.bandwidth=1Gbit/s..100Gbit/s:12 "
     "--vary ranks=2..256\n\n"
     "geartrain sweep --workload resnet50 --vary strategy.bucket_size=1MiB..64MiB --ranks 8 --json"
 )
@@ -24,8 +24,9 @@ def sweep(
         list[str],
         typer.Option(
             metavar="KEY=VALUES",
-            help="What to vary; give it once or twice: links.rate=1Gbit/s..100Gbit/s (25 values; :N for N of them), "
-            "ranks=2..64 (doubled), batch=32,64, strategy.SETTING=..., or any place of a cluster file.",
+            help="What to vary; give it once or twice: links.bandwidth=1Gbit/s..100Gbit/s (25 values; "
+            ":N for N of them), "
+            "ranks=2..64 (doubled), batch=32,64, strategy.OPTION=..., or any key of a cluster file.",
             show_default=False,
         ),
     ],
@@ -41,9 +42,9 @@ def sweep(
         int, typer.Option(metavar="N", help="Number of workers, unless --vary ranks; servers are extra.")
     ] = 8,
     batch: Batch = None,
-    batch_per_rank: BatchPerRank = None,
+    batch_per_worker: BatchPerRank = None,
     compute: Compute = None,
-    shares: Shares = None,
+    batch_split: Shares = None,
     simulate: Simulate = False,
     out: Annotated[
         Path | None,
@@ -66,9 +67,9 @@ def sweep(
         strategies=strategies,
         workers=ranks,
         batch=batch,
-        batch_per_worker=batch_per_rank,
+        batch_per_worker=batch_per_worker,
         compute=compute,
-        shares=shares,
+        shares=batch_split,
         simulated=simulate,
     )
     raise typer.Exit(run_sweep(asked, out, as_json))

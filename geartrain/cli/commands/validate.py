@@ -42,7 +42,7 @@ def validate(asked: Asked, as_json: bool) -> int:
     """
     if asked.out and asked.resume and asked.out.resolve() != asked.resume.resolve():
         raise ConfigurationError(
-            f"--out {asked.out} and --resume {asked.resume} are two folders; give --resume alone to go on there"
+            f"--out {asked.out} and --resume {asked.resume} are two folders; give --resume alone to continue there"
         )
     if asked.resume and not any((asked.resume / name).exists() for name in (RESULT, CELLS)):
         raise ConfigurationError(f"there is no validation to resume in {str(asked.resume)!r}; begin one with --out")

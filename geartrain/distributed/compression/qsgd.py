@@ -32,7 +32,7 @@ class QSGD(Codec):
     algebra: ClassVar[Algebra] = "gather"
 
     levels: int = 7
-    block: int = 512
+    block_size: int = 512
 
     @property
     def width(self) -> int:
@@ -58,7 +58,7 @@ class QSGD(Codec):
         out.add_(self._values(payload, flat), alpha=alpha)
 
     def wire_bytes(self, flat: Flat) -> int:
-        norms = -(-flat.numel // self.block)
+        norms = -(-flat.numel // self.block_size)
         return norms * flat.element_size + bits.packed_size(flat.numel, self.width)
 
     def _values(self, payload: Payload, flat: Flat) -> Tensor:
@@ -69,9 +69,9 @@ class QSGD(Codec):
         return values.mul_(1 - 2 * (codes >> (self.width - 1)).to(flat.dtype))
 
     def _blocks(self, x: Tensor) -> Tensor:
-        missing = -x.numel() % self.block
-        return (torch.cat([x, x.new_zeros(missing)]) if missing else x).view(-1, self.block)
+        missing = -x.numel() % self.block_size
+        return (torch.cat([x, x.new_zeros(missing)]) if missing else x).view(-1, self.block_size)
 
     def _spread(self, numbers: Tensor, flat: Flat) -> Tensor:
         """A number per block, repeated for each of its elements."""
-        return numbers.unsqueeze(1).expand(-1, self.block).reshape(-1)[: flat.numel]
+        return numbers.unsqueeze(1).expand(-1, self.block_size).reshape(-1)[: flat.numel]

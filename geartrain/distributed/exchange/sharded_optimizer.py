@@ -92,7 +92,7 @@ class ShardUpdate:
         if isinstance(self.optimizer, torch.optim.LBFGS) or (shapes is None and not _is_elementwise(self.optimizer)):
             raise StrategyError(
                 f"{type(self.optimizer).__name__} does not update element by element; shards cannot be updated apart.\n"
-                "  use synchronous, or parameter_server:shard=tensors where whole tensors are enough for it"
+                "  use synchronous, or parameter_server:partition=tensors where whole tensors are enough for it"
             )
 
     def apply(self, factor: float = 1.0) -> None:

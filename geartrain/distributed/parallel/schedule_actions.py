@@ -101,9 +101,10 @@ def micro_batches_for(schedule: Schedule, stages: int, samples: Sequence[int], m
             return count
     multiple = f"a multiple of {stages}" if schedule == "interleaved" else f"{stages} or more"
     raise StrategyError(
-        f"pipeline: {schedule} with {stages} stages needs {multiple} equal micro-batches, up to micro_batches={most}; "
+        f"pipeline: {schedule} with {stages} stages needs {multiple} equal micro-batches, "
+        f"up to num_microbatches={most}; "
         f"pipelines have {' and '.join(map(str, sorted(set(samples))))} sample(s).\n"
-        "  give another batch, more micro_batches, fewer stages, or schedule=gpipe"
+        "  give another batch, more num_microbatches, fewer stages, or schedule=gpipe"
     )
 
 

@@ -180,7 +180,7 @@ def interleaved(num_stages: int, chunks: int, num_micro_batches: int) -> Schedul
     if num_micro_batches % num_stages:
         raise StrategyError(
             f"an interleaved schedule takes micro-batches by as many as there are stages: {num_micro_batches} is no "
-            f"multiple of {num_stages}.\n  give micro_batches={num_stages * -(-num_micro_batches // num_stages)}"
+            f"multiple of {num_stages}.\n  give num_microbatches={num_stages * -(-num_micro_batches // num_stages)}"
         )
     rows = []
     for stage in range(num_stages):

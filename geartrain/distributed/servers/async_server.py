@@ -84,14 +84,15 @@ class Serving:
         gather, bound = self.gather, self.max_staleness
         if gather > num_workers:
             raise StrategyError(
-                f"{strategy.name}: gather={gather} waits for more gradients than {num_workers} worker(s) have under "
-                f"way.\n  use gather={num_workers} or less, or gather=none for all"
+                f"{strategy.name}: grads_per_update={gather} waits for more gradients than {num_workers} worker(s) "
+                f"have under "
+                f"way.\n  use grads_per_update={num_workers} or less, or grads_per_update=none for all"
             )
         if self.late == "block" and bound is not None and gather * (bound + 1) < num_workers:
             least = -(-num_workers // gather) - 1
             raise StrategyError(
                 f"{strategy}: the first gradients of {num_workers} workers, {gather} in an update, are up to {least} "
-                f"updates old, so no waiting keeps a bound of {bound}.\n  use max_staleness={least}, or late=drop"
+                f"updates old, so no waiting keeps a bound of {bound}.\n  use max_staleness={least}, or on_stale=drop"
             )
         return self
 

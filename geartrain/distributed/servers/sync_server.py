@@ -42,7 +42,7 @@ class SynchronousServers(Strategy):
         placement: "own": servers have machines of their own; "colocated": they share devices with workers.
     """
 
-    placement: Literal["own", "colocated"]
+    placement: Literal["dedicated", "colocated"]
     needs = Needs(lanes=True)
     on_resize = "equal"
 

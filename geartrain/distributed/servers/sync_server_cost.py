@@ -42,7 +42,7 @@ def cost(cut: Cut, workload: Workload, place: Placement, batch: int, model: Comp
     exposed = end - compute.gradient - serving
     notes = [f"largest shard {max(sizes)} of {sum(sizes)} bytes; the servers' updates are wait"]
     if parts.overlap:
-        notes.append("overlapped pushes: an estimate, in which a wire carries one part after another")
+        notes.append("overlapped pushes: an estimate, in which a link carries one part after another")
     if parts.num_racks > 1:
         notes.append("several racks: an estimate, in which sums and new values do not hold each other up")
     return Cost(

@@ -48,7 +48,7 @@ class Findings:
             "launcher": self.together.launched.launcher,
             "machines": [asdict(machine) for machine in self.machines],
             "unreached": [{"from": a, "to": b, "why": why} for (a, b), why in self.unreached.items()],
-            "rates": [{"from": a, "to": b, "rate": rate} for (a, b), rate in self.rates.items()],
+            "bandwidths": [{"from": a, "to": b, "bandwidth": rate} for (a, b), rate in self.rates.items()],
             "problems": self.problems,
         }
 

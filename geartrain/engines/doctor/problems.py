@@ -89,7 +89,7 @@ def _slow(machines: Sequence[Machine], rates: Mapping[tuple[int, int], float]) -
                 most = max(slow.pop(pair) for pair in pairs)
                 yield (
                     f"{machine.name}: slow link: {what} arrives at {format_rate(most)} at most, {others}.\n"
-                    "  see which speed its network card and its port of the switch have agreed on"
+                    "  see which speed its NIC and its port of the switch have agreed on"
                 )
     for (source, target), rate in slow.items():
         yield f"{machines[source].name} to {machines[target].name}: slow link: {format_rate(rate)}, {others}"

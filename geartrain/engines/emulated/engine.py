@@ -143,7 +143,7 @@ def _run(
 
 def _check_paces(placement: Placement, compute: ComputeModel | None) -> None:
     cluster = placement.cluster
-    slowed = any(event.does.kind == "slows" for event in cluster.events)
+    slowed = any(event.action.kind == "slows" for event in cluster.events)
     if (cluster.overrides.nodes or slowed) and compute is None:
         where = "overrides.nodes" if cluster.overrides.nodes else "events"
         raise ConfigurationError(

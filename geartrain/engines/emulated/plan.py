@@ -142,11 +142,11 @@ def make_plan(placement: Placement) -> Plan:
         _check_wires(topology)
     used = _used_devices(placement)
     hosts = list(_hosts(placement, used))
-    outer = Wire(rate=1.0, latency=0.0) if isinstance(topology, Matrix) else topology.wire
-    maker = _Maker(placement, used, hosts, _mtu(outer, "topology.wire"))
+    outer = Wire(bandwidth=1.0, latency=0.0) if isinstance(topology, Matrix) else topology.link
+    maker = _Maker(placement, used, hosts, _mtu(outer, "topology.link"))
     edges = maker.matrix() if isinstance(topology, Matrix) else maker.switched(topology)
-    if topology.inner is not None:
-        edges += maker.inner(topology.inner)
+    if topology.intra_node is not None:
+        edges += maker.inner(topology.intra_node)
     bridges = dict.fromkeys([CORE, *(edge.bridge for edge in edges)])
     by_place = {(host.node, host.device): index for index, host in enumerate(hosts)}
     places = tuple(by_place[placement.node(rank), placement.device_index(rank)] for rank in range(placement.num_ranks))
@@ -154,15 +154,15 @@ def make_plan(placement: Placement) -> Plan:
 
 
 def _check_wires(topology: Switched) -> None:
-    if (topology.cards or 1) > 1:
+    if (topology.nics or 1) > 1:
         raise ConfigurationError(
-            f"{topology.cards} network cards per machine cannot be emulated, only one wire per machine or device.\n"
-            '  leave out `cards`, or give `wire_per = "device"` instead; the simulated engine supports cards'
+            f"{topology.nics} NICs per machine cannot be emulated, only one link per machine or device.\n"
+            '  leave out `nics`, or give `link_per = "device"` instead; the simulated engine supports several NICs'
         )
-    if topology.inner_pair is not None:
+    if topology.intra_node_pair_bandwidth is not None:
         raise ConfigurationError(
-            "`inner_pair` cannot be emulated: the devices of a machine meet at a switch.\n"
-            "  leave it out, or give the rate of a pair as that of `inner`; the simulated engine supports it"
+            "`intra_node_pair_bandwidth` cannot be emulated: the devices of a machine meet at a switch.\n"
+            "  leave it out, or give the bandwidth of a pair as that of `intra_node`; the simulated engine supports it"
         )
 
 
@@ -220,7 +220,7 @@ class _Maker:
         for node in self._used:
             leaf = f"leaf-{node // (per_leaf or 1)}" if crossing else CORE
             name, hosts = self._cluster.node_name(node), self._of(node)
-            if topology.wire_per == "device":
+            if topology.link_per == "device":
                 ports = [(host, f"{name}.{host.device}") for host in hosts]
                 edges += [Edge(host.name, leaf, *self._both(port, self._mtu), self._mtu) for host, port in ports]
             else:
@@ -250,7 +250,7 @@ class _Maker:
 
     def inner(self, wire: Wire) -> list[Edge]:
         """The wires among the devices of one node."""
-        mtu, edges = _mtu(wire, "topology.inner"), []
+        mtu, edges = _mtu(wire, "topology.intra_node"), []
         for node in self._used:
             hosts, name = self._of(node), self._cluster.node_name(node)
             for host in hosts if len(hosts) > 1 else ():
@@ -265,7 +265,7 @@ def _shaped(link: Link, mtu: int, nodes: tuple[int, ...]) -> Way:
         raise ConfigurationError(
             f"link {link.name} carries {format_rate(link.capacity)} of payload; the emulated engine builds links of "
             f"{format_rate(SLOWEST)} to {format_rate(FASTEST)}, which one machine carries and keeps apart.\n"
-            "  take a slower cluster, or scale rates and compute together; the simulated engine has no such limit"
+            "  take a slower cluster, or scale bandwidths and compute together; the simulated engine has no such limit"
         )
     return Way(link.name, link.capacity * (mtu + ETHERNET_HEADER) / (mtu - TCP_HEADER), link.latency, nodes)
 

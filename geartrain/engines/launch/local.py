@@ -62,7 +62,7 @@ def parse_patience(text: str | None) -> float:
     seconds = parse_time(text)
     if seconds < _LEAST_PATIENCE:
         raise ConfigurationError(
-            f"a patience of {text} is too short: ranks report their progress twice a second; give at least "
+            f"a timeout of {text} is too short: ranks report their progress twice a second; give at least "
             f'"{_LEAST_PATIENCE:g} s"'
         )
     return seconds

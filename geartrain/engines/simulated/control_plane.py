@@ -52,7 +52,7 @@ class SimulatedControlPlane(ControlPlane):
     def go_on_at(self, moment: float) -> None:
         kernel = self._fabric.kernel
         if moment > kernel.me().now:
-            kernel.wait(Event("the moment at which the saved run goes on"), moment)
+            kernel.wait(Event("the moment at which the saved run continues"), moment)
 
     def written(self) -> RankLog:
         return self._state.log

@@ -134,7 +134,7 @@ class Fabric:
                 for link in route.links:
                     loads[link] = loads.get(link, 0.0) + nbytes
         busiest = max(loads.values(), default=0.0)
-        launch = placement.cluster.collectives.launch or 0.0
+        launch = placement.cluster.collectives.launch_overhead or 0.0
         return Plan(even.algorithm, launch + even.latency_terms * alpha, busiest, loads, tuple(sent))
 
     def link_bytes(self) -> dict[str, float]:

@@ -44,8 +44,8 @@ def lost_machine(name: str, change: Change, rank: int) -> RankFailed:
     """The error of a run that a planned event has ended."""
     return RankFailed(
         f"{name}, the machine of rank {rank}, {change.how} at t = {format_time(change.time)}, as the events of the "
-        "cluster have it, and this program cannot go on without it.\n"
-        "  train a task with `geartrain compare`, which goes on from checkpoints, or leave the event out",
+        "cluster have it, and this program cannot continue without it.\n"
+        "  train a task with `geartrain compare`, which resumes from checkpoints, or leave the event out",
         rank=rank,
     )
 

@@ -128,7 +128,7 @@ class Rendezvous:
         missing = self.missing()
         if missing:
             return f"{text}, entered by {ranks_text(self.entered())}, not by {ranks_text(missing)}"
-        return f"{text}, entered by all, under way"
+        return f"{text}, entered by all, in flight"
 
 
 class Message:
@@ -158,7 +158,7 @@ class Message:
     def _describe(self) -> str:
         what = "send to" if self.sends else "recv from"
         who = "any rank" if self.peer is None else f"rank {self.channel.ranks[self.peer]}"
-        state = "under way" if self.matched else f"no matching {'recv' if self.sends else 'send'} is posted"
+        state = "in flight" if self.matched else f"no matching {'recv' if self.sends else 'send'} is posted"
         return f"{what} {who}, tag {self.tag}, group {self.channel.name} ({format_size(self.op.size)}), {state}"
 
 

@@ -68,11 +68,11 @@ def _settings(name: str, text: str) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for key, value in split_pairs(text, f"{name}:{text}", TaskError).items():
         if key not in known:
-            raise UnknownName(f"setting of task {name!r}", key, known)
+            raise UnknownName(f"option of task {name!r}", key, known)
         try:
             values[key] = {"true": True, "false": False}[value] if known[key] is bool else whole_number(value)
         except (KeyError, ValueError):
-            expected = "true or false" if known[key] is bool else "a whole number"
+            expected = "true or false" if known[key] is bool else "an integer"
             raise TaskError(f"{name}: {key}={value!r} does not fit; give {expected}") from None
         if known[key] is not bool:
             check_whole(f"{name}: {key}", values[key], least=0)

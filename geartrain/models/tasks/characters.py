@@ -21,7 +21,9 @@ from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.worker import Batch, Batches, Task
 
-_SIZE = GPT2Size(width=128, depth=4, num_heads=4, vocabulary=256, length=64, dropout=0.0, tied=False)
+_SIZE = GPT2Size(
+    hidden_size=128, num_layers=4, num_heads=4, vocab_size=256, seq_len=64, dropout=0.0, tie_embeddings=False
+)
 _MOST = 4_000_000  # bytes of text
 _TEST_WINDOWS = 128
 # Left out of some distributions of Python or changed by them; encodings and pydoc_data are tables unlike the rest.
@@ -55,14 +57,14 @@ def _text() -> tuple[Tensor, Tensor]:
         size += len(text)
         parts[_for_testing(name)].append(text)
     train, test = (np.frombuffer(b"".join(parts[which]), np.uint8).astype(np.int64) for which in (False, True))
-    if min(len(train), len(test)) < _TEST_WINDOWS * (_SIZE.length + 1):
+    if min(len(train), len(test)) < _TEST_WINDOWS * (_SIZE.seq_len + 1):
         raise TaskError(f"too little of the standard library's source text lies in {str(root)!r}: {size} bytes")
     return torch.from_numpy(train), torch.from_numpy(test)
 
 
 def _windows(text: Tensor) -> tuple[Tensor, Tensor]:
     """int64[windows, length] each: windows side by side, and what follows each of their bytes. Views of the text."""
-    windows = text.unfold(0, _SIZE.length + 1, _SIZE.length)
+    windows = text.unfold(0, _SIZE.seq_len + 1, _SIZE.seq_len)
     return windows[:, :-1], windows[:, 1:]
 
 
@@ -128,4 +130,4 @@ class Characters(Task):
         return DealtBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
     def cuts(self) -> Sequence[str]:
-        return ("embedding", *(f"block{index}" for index in range(_SIZE.depth)), "norm", "head")
+        return ("embedding", *(f"block{index}" for index in range(_SIZE.num_layers)), "norm", "head")

@@ -56,11 +56,11 @@ class Digits(Task):
     sample_kind = "images"
     steady = True
 
-    hidden: int = 64
+    hidden_size: int = 64
 
     def __post_init__(self) -> None:
-        if self.hidden < 1:
-            raise TaskError(f"digits: hidden={self.hidden} is not a valid width; give 1 or more")
+        if self.hidden_size < 1:
+            raise TaskError(f"digits: hidden_size={self.hidden_size} is not a valid width; give 1 or more")
 
     def model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
@@ -69,8 +69,8 @@ class Digits(Task):
                 OrderedDict(
                     stem=nn.Sequential(nn.Conv2d(1, 16, 3, padding=1), nn.ReLU()),
                     body=nn.Sequential(nn.Conv2d(16, 32, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)),
-                    hidden=nn.Sequential(nn.Flatten(), nn.Linear(512, self.hidden), nn.ReLU()),
-                    head=nn.Linear(self.hidden, 10),
+                    hidden=nn.Sequential(nn.Flatten(), nn.Linear(512, self.hidden_size), nn.ReLU()),
+                    head=nn.Linear(self.hidden_size, 10),
                 )
             )
 

@@ -77,7 +77,7 @@ def traced(model: Model, settings: Settings, *, name: str, source: str) -> Workl
         found = with_master_weights(found)
     elif settings.dtype == "tf32":
         found = with_dtype(found, "tf32")
-    return checkpointed(found, settings.checkpointing)
+    return checkpointed(found, settings.activation_checkpoint)
 
 
 def _scores_again(layer: Layer) -> Layer:

@@ -74,9 +74,9 @@ def image(size: int = 224) -> Callable[[], Tensor]:
     return lambda: torch.empty(1, 3, size, size)
 
 
-def tokens(length: int, **others: Any) -> Tensor:
+def tokens(seq_len: int, **others: Any) -> Tensor:
     """One sequence of words; the other settings of a text model do not matter to it."""
-    return torch.empty(1, length, dtype=torch.long)
+    return torch.empty(1, seq_len, dtype=torch.long)
 
 
 TEXT_SETTINGS: Mapping[str, Any] = {"attention": ("explicit", "fused")}

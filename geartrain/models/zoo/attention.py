@@ -42,34 +42,38 @@ class SelfAttention(nn.Module):
 
     def __init__(
         self,
-        width: int,
+        hidden_size: int,
         num_heads: int,
         *,
-        length: int | None = None,
+        seq_len: int | None = None,
         dropout: float = 0.0,
         bias: bool = True,
         turn: nn.Module | None = None,
-        num_groups: int | None = None,
+        num_kv_heads: int | None = None,
         fused: bool = False,
     ) -> None:
         super().__init__()
-        self.num_heads, self.num_groups, self.head_width = num_heads, num_groups or num_heads, width // num_heads
-        self.dropout, self.turn, self.fused, self.causal = dropout, turn, fused, length is not None
-        inner = width // num_heads * self.num_groups
-        self.query = nn.Linear(width, width, bias=bias)
-        self.key = nn.Linear(width, inner, bias=bias)
-        self.value = nn.Linear(width, inner, bias=bias)
-        self.out = nn.Linear(width, width, bias=bias)
-        later = None if length is None or fused else torch.ones(length, length, dtype=torch.bool).triu(1)
+        self.num_heads, self.num_kv_heads, self.head_dim = (
+            num_heads,
+            num_kv_heads or num_heads,
+            hidden_size // num_heads,
+        )
+        self.dropout, self.turn, self.fused, self.causal = dropout, turn, fused, seq_len is not None
+        intermediate_size = hidden_size // num_heads * self.num_kv_heads
+        self.query = nn.Linear(hidden_size, hidden_size, bias=bias)
+        self.key = nn.Linear(hidden_size, intermediate_size, bias=bias)
+        self.value = nn.Linear(hidden_size, intermediate_size, bias=bias)
+        self.out = nn.Linear(hidden_size, hidden_size, bias=bias)
+        later = None if seq_len is None or fused else torch.ones(seq_len, seq_len, dtype=torch.bool).triu(1)
         self.register_buffer("mask", later, persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
         # By the width of a head: with tensor parallelism a worker has some of them.
-        q, k, v = (_heads(part(x), self.head_width) for part in (self.query, self.key, self.value))
+        q, k, v = (_heads(part(x), self.head_dim) for part in (self.query, self.key, self.value))
         if self.turn is not None:
             q, k = self.turn(q), self.turn(k)
-        if self.num_groups != self.num_heads:
-            k, v = (part.repeat_interleave(self.num_heads // self.num_groups, dim=1) for part in (k, v))
+        if self.num_kv_heads != self.num_heads:
+            k, v = (part.repeat_interleave(self.num_heads // self.num_kv_heads, dim=1) for part in (k, v))
         seen = self._fused(q, k, v) if self.fused else self._explicit(q, k, v)
         out: Tensor = self.out(seen.transpose(1, 2).flatten(2))
         return out
@@ -77,8 +81,8 @@ class SelfAttention(nn.Module):
     def _explicit(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         scores = (q * (1 / math.sqrt(q.shape[-1]))) @ k.transpose(-2, -1)
         if self.mask is not None:
-            length = q.shape[-2]
-            scores = scores.masked_fill(self.mask[:length, :length], -math.inf)
+            seq_len = q.shape[-2]
+            scores = scores.masked_fill(self.mask[:seq_len, :seq_len], -math.inf)
         return F.dropout(scores.softmax(-1), self.dropout, self.training) @ v
 
     def _fused(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
@@ -87,6 +91,6 @@ class SelfAttention(nn.Module):
         return seen
 
 
-def _heads(x: Tensor, width: int) -> Tensor:
-    heads: Tensor = x.unflatten(-1, (-1, width)).transpose(1, 2)
+def _heads(x: Tensor, hidden_size: int) -> Tensor:
+    heads: Tensor = x.unflatten(-1, (-1, hidden_size)).transpose(1, 2)
     return heads

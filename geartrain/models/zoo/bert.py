@@ -29,12 +29,12 @@ _EPSILON = 1e-12
 class Embedding(nn.Module):
     """int64 (samples, length) of one text -> (samples, length, width)."""
 
-    def __init__(self, width: int, vocabulary: int, length: int) -> None:
+    def __init__(self, hidden_size: int, vocab_size: int, seq_len: int) -> None:
         super().__init__()
-        self.word = nn.Embedding(vocabulary, width)
-        self.place = nn.Embedding(length, width)
-        self.segment = nn.Embedding(2, width)
-        self.norm = nn.LayerNorm(width, eps=_EPSILON)
+        self.word = nn.Embedding(vocab_size, hidden_size)
+        self.place = nn.Embedding(seq_len, hidden_size)
+        self.segment = nn.Embedding(2, hidden_size)
+        self.norm = nn.LayerNorm(hidden_size, eps=_EPSILON)
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -47,14 +47,14 @@ class Embedding(nn.Module):
 class Block(nn.Module):
     """Attention and two linear maps, each added to its input and normalised after."""
 
-    def __init__(self, width: int, num_heads: int, fused: bool) -> None:
+    def __init__(self, hidden_size: int, num_heads: int, fused: bool) -> None:
         super().__init__()
-        self.attention = SelfAttention(width, num_heads, dropout=_DROPOUT, fused=fused)
-        self.norm1 = nn.LayerNorm(width, eps=_EPSILON)
-        self.widen = nn.Linear(width, 4 * width)
+        self.attention = SelfAttention(hidden_size, num_heads, dropout=_DROPOUT, fused=fused)
+        self.norm1 = nn.LayerNorm(hidden_size, eps=_EPSILON)
+        self.widen = nn.Linear(hidden_size, 4 * hidden_size)
         self.gelu = nn.GELU()
-        self.narrow = nn.Linear(4 * width, width)
-        self.norm2 = nn.LayerNorm(width, eps=_EPSILON)
+        self.narrow = nn.Linear(4 * hidden_size, hidden_size)
+        self.norm2 = nn.LayerNorm(hidden_size, eps=_EPSILON)
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -66,9 +66,9 @@ class Block(nn.Module):
 class Pooler(nn.Module):
     """(samples, length, width) -> (samples, width), from the first token."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, hidden_size: int) -> None:
         super().__init__()
-        self.dense = nn.Linear(width, width)
+        self.dense = nn.Linear(hidden_size, hidden_size)
 
     def forward(self, x: Tensor) -> Tensor:
         out: Tensor = self.dense(x[:, 0]).tanh()
@@ -76,7 +76,7 @@ class Pooler(nn.Module):
 
 
 def bert(
-    width: int, depth: int, num_heads: int, vocabulary: int = 30_522, length: int = 512, fused: bool = False
+    hidden_size: int, num_layers: int, num_heads: int, vocab_size: int = 30_522, seq_len: int = 512, fused: bool = False
 ) -> nn.Sequential:
     """A new model from int64 (samples, at most `length`) to pooled vectors (samples, width).
 
@@ -84,27 +84,27 @@ def bert(
     """
     return nn.Sequential(
         OrderedDict(
-            embedding=Embedding(width, vocabulary, length),
-            **{f"block{index}": Block(width, num_heads, fused) for index in range(depth)},
-            pooler=Pooler(width),
+            embedding=Embedding(hidden_size, vocab_size, seq_len),
+            **{f"block{index}": Block(hidden_size, num_heads, fused) for index in range(num_layers)},
+            pooler=Pooler(hidden_size),
         )
     )
 
 
 def bert_preset(
-    width: int,
-    depth: int,
+    hidden_size: int,
+    num_layers: int,
     num_heads: int,
     num_parameters: int | None,
     source: str,
     *,
-    vocabulary: int = 30_522,
-    length: int,
+    vocab_size: int = 30_522,
+    seq_len: int,
 ) -> Preset:
     """The preset of a size on texts of `length`, under AdamW; a text of more than 512 tokens gives it more places."""
 
-    def model(length: int = length, attention: str = "explicit") -> nn.Sequential:
-        return bert(width, depth, num_heads, vocabulary, max(length, 512), attention == "fused")
+    def model(seq_len: int = seq_len, attention: str = "explicit") -> nn.Sequential:
+        return bert(hidden_size, num_layers, num_heads, vocab_size, max(seq_len, 512), attention == "fused")
 
     return Preset(
         model=model,
@@ -113,13 +113,13 @@ def bert_preset(
         source=source,
         loss=class_loss,
         optimizer=adamw,
-        settings={"length": length, **TEXT_SETTINGS},
+        settings={"seq_len": seq_len, **TEXT_SETTINGS},
     )
 
 
-def _preset(width: int, depth: int, num_heads: int, num_parameters: int, length: int) -> Preset:
-    source = f"Devlin et al. 2018, arXiv 1810.04805; uncased, with pooler; fine-tuning, {length} tokens, AdamW"
-    return bert_preset(width, depth, num_heads, num_parameters, source, length=length)
+def _preset(hidden_size: int, num_layers: int, num_heads: int, num_parameters: int, seq_len: int) -> Preset:
+    source = f"Devlin et al. 2018, arXiv 1810.04805; uncased, with pooler; fine-tuning, {seq_len} tokens, AdamW"
+    return bert_preset(hidden_size, num_layers, num_heads, num_parameters, source, seq_len=seq_len)
 
 
 PRESETS = {

@@ -28,13 +28,13 @@ from geartrain.models.zoo.attention import SelfAttention
 class GPT2Size:
     """The shape of a model; `tied` when the head is the token embedding, `fused` when attention is one kernel."""
 
-    width: int
-    depth: int
+    hidden_size: int
+    num_layers: int
     num_heads: int
-    vocabulary: int = 50_257
-    length: int = 1024
+    vocab_size: int = 50_257
+    seq_len: int = 1024
     dropout: float = 0.1
-    tied: bool = True
+    tie_embeddings: bool = True
     fused: bool = False
 
 
@@ -43,8 +43,8 @@ class Embedding(nn.Module):
 
     def __init__(self, size: GPT2Size) -> None:
         super().__init__()
-        self.token = nn.Embedding(size.vocabulary, size.width)
-        self.place = nn.Embedding(size.length, size.width)
+        self.token = nn.Embedding(size.vocab_size, size.hidden_size)
+        self.place = nn.Embedding(size.seq_len, size.hidden_size)
         self.dropout = nn.Dropout(size.dropout)
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -58,15 +58,15 @@ class Block(nn.Module):
 
     def __init__(self, size: GPT2Size) -> None:
         super().__init__()
-        width = size.width
-        self.norm1 = nn.LayerNorm(width)
+        hidden_size = size.hidden_size
+        self.norm1 = nn.LayerNorm(hidden_size)
         self.attention = SelfAttention(
-            width, size.num_heads, length=size.length, dropout=size.dropout, fused=size.fused
+            hidden_size, size.num_heads, seq_len=size.seq_len, dropout=size.dropout, fused=size.fused
         )
-        self.norm2 = nn.LayerNorm(width)
-        self.widen = nn.Linear(width, 4 * width)
+        self.norm2 = nn.LayerNorm(hidden_size)
+        self.widen = nn.Linear(hidden_size, 4 * hidden_size)
         self.gelu = nn.GELU(approximate="tanh")
-        self.narrow = nn.Linear(4 * width, width)
+        self.narrow = nn.Linear(4 * hidden_size, hidden_size)
         self.dropout = nn.Dropout(size.dropout)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -80,14 +80,14 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
 
     Draws its weights from the global generator: normal with deviation 0.02, less for what is added to the residual.
     """
-    embedding, head = Embedding(size), nn.Linear(size.width, size.vocabulary, bias=False)
-    if size.tied:
+    embedding, head = Embedding(size), nn.Linear(size.hidden_size, size.vocab_size, bias=False)
+    if size.tie_embeddings:
         head.weight = embedding.token.weight
     model = nn.Sequential(
         OrderedDict(
             embedding=embedding,
-            **{f"block{index}": Block(size) for index in range(size.depth)},
-            norm=nn.LayerNorm(size.width),
+            **{f"block{index}": Block(size) for index in range(size.num_layers)},
+            norm=nn.LayerNorm(size.hidden_size),
             head=head,
         )
     )
@@ -96,15 +96,15 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
             nn.init.zeros_(parameter)
         elif parameter.dim() == 2:
             added = name.endswith(("narrow.weight", "attention.out.weight"))
-            nn.init.normal_(parameter, std=0.02 / (2 * size.depth) ** 0.5 if added else 0.02)
+            nn.init.normal_(parameter, std=0.02 / (2 * size.num_layers) ** 0.5 if added else 0.02)
     return model
 
 
 def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> Preset:
     """The preset of a size of GPT-2 or of a model like it, under AdamW; longer texts than its own add places."""
 
-    def model(length: int = size.length, attention: str = "explicit") -> nn.Sequential:
-        return gpt2(replace(size, length=max(length, size.length), fused=attention == "fused"))
+    def model(seq_len: int = size.seq_len, attention: str = "explicit") -> nn.Sequential:
+        return gpt2(replace(size, seq_len=max(seq_len, size.seq_len), fused=attention == "fused"))
 
     return Preset(
         model=model,
@@ -113,7 +113,7 @@ def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> Prese
         source=source,
         loss=class_loss,
         optimizer=adamw,
-        settings={"length": size.length, **TEXT_SETTINGS},
+        settings={"seq_len": size.seq_len, **TEXT_SETTINGS},
     )
 
 
@@ -122,7 +122,7 @@ def _preset(size: GPT2Size, num_parameters: int, which: str) -> Preset:
 
 
 PRESETS = {
-    "gpt2": _preset(GPT2Size(width=768, depth=12, num_heads=12), 124_439_808, "small"),
-    "gpt2-medium": _preset(GPT2Size(width=1024, depth=24, num_heads=16), 354_823_168, "medium"),
-    "gpt2-xl": _preset(GPT2Size(width=1600, depth=48, num_heads=25), 1_557_611_200, "XL"),
+    "gpt2": _preset(GPT2Size(hidden_size=768, num_layers=12, num_heads=12), 124_439_808, "small"),
+    "gpt2-medium": _preset(GPT2Size(hidden_size=1024, num_layers=24, num_heads=16), 354_823_168, "medium"),
+    "gpt2-xl": _preset(GPT2Size(hidden_size=1600, num_layers=48, num_heads=25), 1_557_611_200, "XL"),
 }

@@ -12,8 +12,8 @@ from geartrain.models.tracing.preset import Preset
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt_preset
 
 
-def _preset(which: str, width: int, depth: int, num_heads: int, num_parameters: int) -> Preset:
-    size = GPT2Size(width=width, depth=depth, num_heads=num_heads, length=2048, dropout=0.0)
+def _preset(which: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> Preset:
+    size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
     source = (
         f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({which}); dense attention, 2,048 tokens, tied head, AdamW"
     )

@@ -47,14 +47,14 @@ class LlamaSize:
         fused: whether attention is one kernel.
     """
 
-    width: int = 4096
-    depth: int = 32
+    hidden_size: int = 4096
+    num_layers: int = 32
     num_heads: int = 32
-    inner: int = 11_008
-    vocabulary: int = 32_000
-    length: int = 2048
-    num_groups: int | None = None
-    tied: bool = False
+    intermediate_size: int = 11_008
+    vocab_size: int = 32_000
+    seq_len: int = 2048
+    num_kv_heads: int | None = None
+    tie_embeddings: bool = False
     fused: bool = False
 
 
@@ -64,27 +64,27 @@ class Turn(nn.Module):
     cos: Tensor
     sin: Tensor
 
-    def __init__(self, head_width: int, length: int) -> None:
+    def __init__(self, head_dim: int, seq_len: int) -> None:
         super().__init__()
-        frequencies = _BASE ** (-torch.arange(0, head_width, 2) / head_width)
-        angles = torch.outer(torch.arange(length), frequencies).repeat(1, 2)
+        frequencies = _BASE ** (-torch.arange(0, head_dim, 2) / head_dim)
+        angles = torch.outer(torch.arange(seq_len), frequencies).repeat(1, 2)
         self.register_buffer("cos", angles.cos(), persistent=False)
         self.register_buffer("sin", angles.sin(), persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        length = x.shape[-2]
+        seq_len = x.shape[-2]
         first, second = x.chunk(2, dim=-1)
-        return x * self.cos[:length] + torch.cat([-second, first], dim=-1) * self.sin[:length]
+        return x * self.cos[:seq_len] + torch.cat([-second, first], dim=-1) * self.sin[:seq_len]
 
 
 class Gated(nn.Module):
     """W2 (silu(W1 x) * W3 x)."""
 
-    def __init__(self, width: int, inner: int) -> None:
+    def __init__(self, hidden_size: int, intermediate_size: int) -> None:
         super().__init__()
-        self.gate = nn.Linear(width, inner, bias=False)
-        self.widen = nn.Linear(width, inner, bias=False)
-        self.narrow = nn.Linear(inner, width, bias=False)
+        self.gate = nn.Linear(hidden_size, intermediate_size, bias=False)
+        self.widen = nn.Linear(hidden_size, intermediate_size, bias=False)
+        self.narrow = nn.Linear(intermediate_size, hidden_size, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         out: Tensor = self.narrow(F.silu(self.gate(x)) * self.widen(x))
@@ -96,19 +96,19 @@ class Block(nn.Module):
 
     def __init__(self, size: LlamaSize) -> None:
         super().__init__()
-        width = size.width
-        self.norm1 = nn.RMSNorm(width, eps=_EPSILON)
+        hidden_size = size.hidden_size
+        self.norm1 = nn.RMSNorm(hidden_size, eps=_EPSILON)
         self.attention = SelfAttention(
-            width,
+            hidden_size,
             size.num_heads,
-            length=size.length,
+            seq_len=size.seq_len,
             bias=False,
-            turn=Turn(width // size.num_heads, size.length),
-            num_groups=size.num_groups,
+            turn=Turn(hidden_size // size.num_heads, size.seq_len),
+            num_kv_heads=size.num_kv_heads,
             fused=size.fused,
         )
-        self.norm2 = nn.RMSNorm(width, eps=_EPSILON)
-        self.gated = Gated(width, size.inner)
+        self.norm2 = nn.RMSNorm(hidden_size, eps=_EPSILON)
+        self.gated = Gated(hidden_size, size.intermediate_size)
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.attention(self.norm1(x))
@@ -122,14 +122,17 @@ def llama(size: LlamaSize) -> nn.Sequential:
     Draws its weights from the global generator, as torch's layers do. Build the largest under `torch.device("meta")`:
     the weights of 7B fill 27 GB.
     """
-    embedding, head = nn.Embedding(size.vocabulary, size.width), nn.Linear(size.width, size.vocabulary, bias=False)
-    if size.tied:
+    embedding, head = (
+        nn.Embedding(size.vocab_size, size.hidden_size),
+        nn.Linear(size.hidden_size, size.vocab_size, bias=False),
+    )
+    if size.tie_embeddings:
         head.weight = embedding.weight
     return nn.Sequential(
         OrderedDict(
             embedding=embedding,
-            **{f"block{index}": Block(size) for index in range(size.depth)},
-            norm=nn.RMSNorm(size.width, eps=_EPSILON),
+            **{f"block{index}": Block(size) for index in range(size.num_layers)},
+            norm=nn.RMSNorm(size.hidden_size, eps=_EPSILON),
             head=head,
         )
     )
@@ -138,8 +141,10 @@ def llama(size: LlamaSize) -> nn.Sequential:
 def llama_preset(size: LlamaSize, num_parameters: int | None, source: str) -> Preset:
     """The preset of a size, under AdamW."""
 
-    def model(length: int = size.length, depth: int = size.depth, attention: str = "explicit") -> nn.Sequential:
-        return llama(replace(size, length=length, depth=depth, fused=attention == "fused"))
+    def model(
+        seq_len: int = size.seq_len, num_layers: int = size.num_layers, attention: str = "explicit"
+    ) -> nn.Sequential:
+        return llama(replace(size, seq_len=seq_len, num_layers=num_layers, fused=attention == "fused"))
 
     return Preset(
         model=model,
@@ -148,17 +153,17 @@ def llama_preset(size: LlamaSize, num_parameters: int | None, source: str) -> Pr
         source=source,
         loss=class_loss,
         optimizer=adamw,
-        settings={"length": size.length, "depth": size.depth, **TEXT_SETTINGS},
+        settings={"seq_len": size.seq_len, "num_layers": size.num_layers, **TEXT_SETTINGS},
     )
 
 
 def _llama2(size: LlamaSize, num_parameters: int, which: str) -> Preset:
     source = f"Touvron et al. 2023, arXiv 2307.09288, table 1 ({which}); 4,096 tokens, fp32, AdamW"
-    return llama_preset(replace(size, length=4096), num_parameters, source)
+    return llama_preset(replace(size, seq_len=4096), num_parameters, source)
 
 
-_13B = LlamaSize(width=5120, depth=40, num_heads=40, inner=13_824)
-_70B = LlamaSize(width=8192, depth=80, num_heads=64, inner=28_672, num_groups=8)
+_13B = LlamaSize(hidden_size=5120, num_layers=40, num_heads=40, intermediate_size=13_824)
+_70B = LlamaSize(hidden_size=8192, num_layers=80, num_heads=64, intermediate_size=28_672, num_kv_heads=8)
 
 PRESETS = {
     "llama-7b": llama_preset(
@@ -168,7 +173,7 @@ PRESETS = {
     "llama2-13b": _llama2(_13B, 13_015_864_320, "13B"),
     "llama2-70b": _llama2(_70B, 68_976_648_192, "70B"),
     "llama3-70b": llama_preset(
-        replace(_70B, vocabulary=128_256, length=8192),
+        replace(_70B, vocab_size=128_256, seq_len=8192),
         70_553_706_496,
         "Grattafiori et al. 2024, arXiv 2407.21783, table 3 (70B); 8,192 tokens, fp32, AdamW",
     ),

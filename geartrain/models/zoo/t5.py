@@ -34,13 +34,13 @@ _FARTHEST = 128
 class T5Size:
     """The shape of a model: `depth` blocks in each stack, heads of `head_width`, `inner` between the linear maps."""
 
-    width: int
-    depth: int
+    hidden_size: int
+    num_layers: int
     num_heads: int
-    inner: int
-    head_width: int = 64
-    vocabulary: int = 32_128
-    length: int = 512
+    intermediate_size: int
+    head_dim: int = 64
+    vocab_size: int = 32_128
+    seq_len: int = 512
     num_buckets: int = 32
 
 
@@ -53,15 +53,15 @@ class DistanceBias(nn.Module):
     def __init__(self, size: T5Size, both_ways: bool) -> None:
         super().__init__()
         self.table = nn.Embedding(size.num_buckets, size.num_heads)
-        places = torch.arange(size.length)
+        places = torch.arange(size.seq_len)
         buckets = _buckets(places[None, :] - places[:, None], size.num_buckets, both_ways)
         self.register_buffer("buckets", buckets, persistent=False)
-        later = None if both_ways else torch.ones(size.length, size.length, dtype=torch.bool).triu(1)
+        later = None if both_ways else torch.ones(size.seq_len, size.seq_len, dtype=torch.bool).triu(1)
         self.register_buffer("later", later, persistent=False)
 
-    def forward(self, length: int) -> Tensor:
-        bias: Tensor = self.table(self.buckets[:length, :length]).permute(2, 0, 1)
-        return bias if self.later is None else bias.masked_fill(self.later[:length, :length], -math.inf)
+    def forward(self, seq_len: int) -> Tensor:
+        bias: Tensor = self.table(self.buckets[:seq_len, :seq_len]).permute(2, 0, 1)
+        return bias if self.later is None else bias.masked_fill(self.later[:seq_len, :seq_len], -math.inf)
 
 
 def _buckets(distance: Tensor, count: int, both_ways: bool) -> Tensor:
@@ -84,12 +84,12 @@ class Attention(nn.Module):
 
     def __init__(self, size: T5Size) -> None:
         super().__init__()
-        inner = size.num_heads * size.head_width
+        intermediate_size = size.num_heads * size.head_dim
         self.num_heads = size.num_heads
-        self.query = nn.Linear(size.width, inner, bias=False)
-        self.key = nn.Linear(size.width, inner, bias=False)
-        self.value = nn.Linear(size.width, inner, bias=False)
-        self.out = nn.Linear(inner, size.width, bias=False)
+        self.query = nn.Linear(size.hidden_size, intermediate_size, bias=False)
+        self.key = nn.Linear(size.hidden_size, intermediate_size, bias=False)
+        self.value = nn.Linear(size.hidden_size, intermediate_size, bias=False)
+        self.out = nn.Linear(intermediate_size, size.hidden_size, bias=False)
 
     def forward(self, x: Tensor, seen: Tensor, bias: Tensor | None) -> Tensor:
         q, k, v = (
@@ -108,14 +108,14 @@ class Block(nn.Module):
 
     def __init__(self, size: T5Size, decodes: bool) -> None:
         super().__init__()
-        self.norm1 = nn.RMSNorm(size.width, eps=_EPSILON)
+        self.norm1 = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
         self.attention = Attention(size)
-        self.norm2 = nn.RMSNorm(size.width, eps=_EPSILON) if decodes else None
+        self.norm2 = nn.RMSNorm(size.hidden_size, eps=_EPSILON) if decodes else None
         self.across = Attention(size) if decodes else None
-        self.norm3 = nn.RMSNorm(size.width, eps=_EPSILON)
-        self.widen = nn.Linear(size.width, size.inner, bias=False)
+        self.norm3 = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
+        self.widen = nn.Linear(size.hidden_size, size.intermediate_size, bias=False)
         self.relu = nn.ReLU()
-        self.narrow = nn.Linear(size.inner, size.width, bias=False)
+        self.narrow = nn.Linear(size.intermediate_size, size.hidden_size, bias=False)
 
     def forward(self, x: Tensor, bias: Tensor, encoded: Tensor | None) -> Tensor:
         y = self.norm1(x)
@@ -132,8 +132,8 @@ class Stack(nn.Module):
     def __init__(self, size: T5Size, decodes: bool) -> None:
         super().__init__()
         self.bias = DistanceBias(size, both_ways=not decodes)
-        self.block = nn.ModuleList(Block(size, decodes) for _ in range(size.depth))
-        self.norm = nn.RMSNorm(size.width, eps=_EPSILON)
+        self.block = nn.ModuleList(Block(size, decodes) for _ in range(size.num_layers))
+        self.norm = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
 
     def forward(self, x: Tensor, encoded: Tensor | None = None) -> Tensor:
         bias = self.bias(x.shape[1])
@@ -148,12 +148,12 @@ class T5(nn.Module):
 
     def __init__(self, size: T5Size) -> None:
         super().__init__()
-        self.embedding = nn.Embedding(size.vocabulary, size.width)
+        self.embedding = nn.Embedding(size.vocab_size, size.hidden_size)
         self.encoder = Stack(size, decodes=False)
         self.decoder = Stack(size, decodes=True)
-        self.head = nn.Linear(size.width, size.vocabulary, bias=False)
+        self.head = nn.Linear(size.hidden_size, size.vocab_size, bias=False)
         self.head.weight = self.embedding.weight
-        self.scale = size.width**-0.5
+        self.scale = size.hidden_size**-0.5
 
     def forward(self, tokens: Tensor) -> Tensor:
         encoded = self.encoder(self.embedding(tokens))
@@ -165,13 +165,13 @@ class T5(nn.Module):
 def t5_preset(size: T5Size, num_parameters: int | None, source: str) -> Preset:
     """The preset of a size, under AdamW."""
     return Preset(
-        model=lambda length: T5(replace(size, length=length)),
+        model=lambda seq_len: T5(replace(size, seq_len=seq_len)),
         example=tokens,
         num_parameters=num_parameters,
         source=source,
         loss=class_loss,
         optimizer=adamw,
-        settings={"length": size.length},
+        settings={"seq_len": size.seq_len},
     )
 
 
@@ -181,9 +181,23 @@ def _preset(which: str, size: T5Size, num_parameters: int) -> Preset:
 
 
 PRESETS = {
-    "t5-small": _preset("small", T5Size(width=512, depth=6, num_heads=8, inner=2048), 60_506_624),
-    "t5-base": _preset("base", T5Size(width=768, depth=12, num_heads=12, inner=3072), 222_903_552),
-    "t5-large": _preset("large", T5Size(width=1024, depth=24, num_heads=16, inner=4096), 737_668_096),
-    "t5-3b": _preset("3B", T5Size(width=1024, depth=24, num_heads=32, inner=16_384, head_width=128), 2_851_598_336),
-    "t5-11b": _preset("11B", T5Size(width=1024, depth=24, num_heads=128, inner=65_536, head_width=128), 11_307_321_344),
+    "t5-small": _preset(
+        "small", T5Size(hidden_size=512, num_layers=6, num_heads=8, intermediate_size=2048), 60_506_624
+    ),
+    "t5-base": _preset(
+        "base", T5Size(hidden_size=768, num_layers=12, num_heads=12, intermediate_size=3072), 222_903_552
+    ),
+    "t5-large": _preset(
+        "large", T5Size(hidden_size=1024, num_layers=24, num_heads=16, intermediate_size=4096), 737_668_096
+    ),
+    "t5-3b": _preset(
+        "3B",
+        T5Size(hidden_size=1024, num_layers=24, num_heads=32, intermediate_size=16_384, head_dim=128),
+        2_851_598_336,
+    ),
+    "t5-11b": _preset(
+        "11B",
+        T5Size(hidden_size=1024, num_layers=24, num_heads=128, intermediate_size=65_536, head_dim=128),
+        11_307_321_344,
+    ),
 }

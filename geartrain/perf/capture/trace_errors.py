@@ -52,23 +52,23 @@ def _reason(error: Exception, text: str) -> str:
     message = str(error)
     if "overflow" in message:
         return (
-            f"a tensor of this step would be larger than any memory; give smaller settings ({message.splitlines()[0]})"
+            f"a tensor of this step would be larger than any memory; give smaller options ({message.splitlines()[0]})"
         )
     shown = f'"{text}" ' if text else "it "
     if any(part in message for part in _VALUES):
         if text.startswith(_BRANCHES):
             return (
                 f"{shown}decides by the values of a tensor, and a traced step has shapes only; "
-                "use torch.where, or give the branch as a setting"
+                "use torch.where, or give the branch as an option"
             )
         return (
             f"{shown}takes a number out of a tensor, and a traced step has shapes only; "
-            "keep it a tensor, or give the number as a setting"
+            "keep it a tensor, or give the number as an option"
         )
     if any(part in message for part in _SIZES):
         return (
             f"{shown}has a result whose size depends on the values of a tensor, and a traced step has shapes only; "
-            "use a mask of fixed size (torch.where, multiplication), or give the size as a setting"
+            "use a mask of fixed size (torch.where, multiplication), or give the size as an option"
         )
     return (
         f"{shown}fails on a step of shapes alone: {type(error).__name__}: {message.splitlines()[0] if message else ''}"

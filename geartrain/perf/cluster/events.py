@@ -22,7 +22,7 @@ from pydantic import PlainSerializer, PlainValidator, model_validator
 from geartrain.common.units import RATE, TIME
 from geartrain.perf.cluster.fields import NodeRef, Spec, Time
 
-Kind = Literal["dies", "leaves", "joins", "slows", "down", "loses", "rate"]
+Kind = Literal["dies", "leaves", "joins", "slows", "down", "loses", "bandwidth"]
 
 OF_NODES: frozenset[Kind] = frozenset({"dies", "leaves", "joins", "slows"})
 OF_MEMBERSHIP: frozenset[Kind] = frozenset({"dies", "leaves", "joins"})
@@ -30,7 +30,7 @@ OF_MEMBERSHIP: frozenset[Kind] = frozenset({"dies", "leaves", "joins"})
 
 _EXPECTED = (
     'write what happens to a `node` as "dies", "leaves", "joins" or "slows to 0.3", and to a `link` as "down", '
-    '"loses 1 %" or "rate 200 Mbit/s"; a duration may follow, like "slows to 0.3 for 10 s"'
+    '"loses 1 %" or "bandwidth 200 Mbit/s"; a duration may follow, like "slows to 0.3 for 10 s"'
 )
 _NUMBER = r"(\d+(?:\.\d*)?(?:[eE][+-]?\d{1,3})?|\.\d+)"
 _FORMS: dict[Kind, re.Pattern[str]] = {
@@ -40,7 +40,7 @@ _FORMS: dict[Kind, re.Pattern[str]] = {
     "slows": re.compile(rf"slows to {_NUMBER}"),
     "down": re.compile("down"),
     "loses": re.compile(rf"loses {_NUMBER} ?%"),
-    "rate": re.compile(r"rate (.+)"),
+    "bandwidth": re.compile(r"bandwidth (.+)"),
 }
 
 
@@ -63,7 +63,7 @@ class Action:
         value = {
             "slows": f"slows to {self.value!r}",
             "loses": f"loses {self.value * 100:.15g} %",
-            "rate": f"rate {RATE.format_exact(self.value)}",
+            "bandwidth": f"bandwidth {RATE.format_exact(self.value)}",
         }.get(self.kind, self.kind)
         return value if math.isinf(self.lasts) else f"{value} for {TIME.format_exact(self.lasts)}"
 
@@ -80,7 +80,7 @@ def parse_action(text: Any) -> Action:
         found = form.fullmatch(" ".join(what.split()))
         if found:
             value = found[1] if found.groups() else "0"
-            action = Action(kind, RATE.parse(value) if kind == "rate" else float(value), lasts)
+            action = Action(kind, RATE.parse(value) if kind == "bandwidth" else float(value), lasts)
             return _checked(action, text)
     raise ValueError(f"{text!r} is not an event; {_EXPECTED}")
 
@@ -98,7 +98,7 @@ def _checked(action: Action, text: str) -> Action:
         raise ValueError(f"{text!r}: give a factor on the speed between 0 and 1, like 0.3")
     if kind == "loses" and not 0 < value < 100:
         raise ValueError(f"{text!r}: give a share of the packets above 0 % and below 100 %")
-    if kind == "rate" and value == 0:
+    if kind == "bandwidth" and value == 0:
         raise ValueError(f'{text!r}: a link that carries nothing is "down for" a time')
     return Action(kind, value / 100, action.lasts) if kind == "loses" else action
 
@@ -120,7 +120,7 @@ class PlannedEvent(Spec):
     every: Time | None = None
     node: NodeRef | None = None
     link: NodeRef | None = None
-    does: Annotated[Action, PlainValidator(parse_action), PlainSerializer(str, return_type=str, when_used="json")]
+    action: Annotated[Action, PlainValidator(parse_action), PlainSerializer(str, return_type=str, when_used="json")]
 
     @model_validator(mode="before")
     @classmethod
@@ -129,11 +129,11 @@ class PlannedEvent(Spec):
         if not isinstance(data, dict) or "for" not in data:
             return data
         data = dict(data)
-        lasts, does = data.pop("for"), data.get("does")
+        lasts, does = data.pop("for"), data.get("action")
         if isinstance(does, str) and " for " in does:
-            raise ValueError(f"has two durations: `for` {lasts!r} and `does` {does!r}; leave one out")
+            raise ValueError(f"has two durations: `for` {lasts!r} and `action` {does!r}; leave one out")
         text = lasts if isinstance(lasts, str) else TIME.format_exact(lasts)
-        return {**data, "does": f"{does} for {text}"} if isinstance(does, str) else data
+        return {**data, "action": f"{does} for {text}"} if isinstance(does, str) else data
 
     @model_validator(mode="after")
     def _complete(self) -> Self:
@@ -144,10 +144,10 @@ class PlannedEvent(Spec):
             problems.append("`every` must be above zero")
         if (self.node is None) == (self.link is None):
             problems.append('say what it happens to: give either `node`, like "node-3", or `link`')
-        elif (self.does.kind in OF_NODES) != (self.node is not None):
+        elif (self.action.kind in OF_NODES) != (self.node is not None):
             given, other = ("node", "link") if self.node is not None else ("link", "node")
-            problems.append(f"{str(self.does)!r} happens to a `{other}`, and a `{given}` is given")
-        if self.does.kind == "joins" and self.every is not None:
+            problems.append(f"{str(self.action)!r} happens to a `{other}`, and a `{given}` is given")
+        if self.action.kind == "joins" and self.every is not None:
             problems.append("a machine joins once: give `at` in place of `every`")
         if problems:
             raise ValueError("\n".join(problems))

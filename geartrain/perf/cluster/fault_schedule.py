@@ -69,7 +69,7 @@ def link_state(active: Iterable[Occurrence]) -> LinkState:
     """Of several events that hold at a time, the lowest rate counts, and losses add up."""
     actions = [one.action for one in active]
     return LinkState(
-        min((action.value for action in actions if action.kind == "rate"), default=math.inf),
+        min((action.value for action in actions if action.kind == "bandwidth"), default=math.inf),
         1 - math.prod(1 - action.value for action in actions if action.kind == "loses"),
         any(action.kind == "down" for action in actions),
     )
@@ -98,20 +98,20 @@ class Timetable:
 
     def of_links(self) -> Iterator[Occurrence]:
         """What happens to links, in order of time; may never end."""
-        return self._merged({"down", "loses", "rate"})
+        return self._merged({"down", "loses", "bandwidth"})
 
     @property
     def changes_membership(self) -> bool:
         """Whether a machine ever goes or comes."""
-        return any(event.does.kind in OF_MEMBERSHIP for _, event, _ in self._planned)
+        return any(event.action.kind in OF_MEMBERSHIP for _, event, _ in self._planned)
 
     def away_at_start(self) -> frozenset[int]:
         """Machines that join later: those of which joining is the first thing planned for a certain time."""
         first: dict[int, tuple[float, Kind]] = {}
         for _, event, target in self._planned:
-            if event.does.kind in OF_MEMBERSHIP and event.at is not None:
+            if event.action.kind in OF_MEMBERSHIP and event.at is not None:
                 node = target.nodes[0]
-                first[node] = min(first.get(node, (math.inf, "joins")), (event.at, event.does.kind))
+                first[node] = min(first.get(node, (math.inf, "joins")), (event.at, event.action.kind))
         return frozenset(node for node, (_, kind) in first.items() if kind == "joins")
 
     def changes(self) -> Iterator[Change]:
@@ -143,22 +143,22 @@ class Timetable:
 
     def happened(self, until: float) -> list[Occurrence]:
         """All that has begun before a moment, in order."""
-        there = frozenset(event.does.kind for _, event, _ in self._planned)
+        there = frozenset(event.action.kind for _, event, _ in self._planned)
         return list(itertools.takewhile(lambda one: one.time < until, self._merged(there)))
 
     def _merged(self, kinds: set[Kind] | frozenset[Kind], node: int | None = None) -> Iterator[Occurrence]:
         streams = [
             self._times(number, event, target)
             for number, event, target in self._planned
-            if event.does.kind in kinds and (node is None or target.nodes == (node,))
+            if event.action.kind in kinds and (node is None or target.nodes == (node,))
         ]
         return heapq.merge(*streams, key=lambda one: one.time)
 
     def _times(self, number: int, event: PlannedEvent, target: Target) -> Iterator[Occurrence]:
         """When one event happens to one machine or wire."""
-        scale, lasts = self._scale, event.does.lasts / self._scale
+        scale, lasts = self._scale, event.action.lasts / self._scale
         if event.at is not None:
-            yield Occurrence(event.at / scale, event.at / scale + lasts, target, event.does)
+            yield Occurrence(event.at / scale, event.at / scale + lasts, target, event.action)
             return
         assert event.every is not None, "an event has one of both"
         draws = random.Random(stream_seed(self._seed, number, f"event of {target.name}"))
@@ -166,7 +166,7 @@ class Timetable:
         while now < math.inf:
             begin = now + draws.expovariate(scale / event.every)
             now = begin + lasts
-            yield Occurrence(begin, now, target, event.does)
+            yield Occurrence(begin, now, target, event.action)
 
 
 def incidents(timetable: Timetable, place: Placement, end: float) -> list[Incident]:

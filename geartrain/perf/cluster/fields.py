@@ -84,7 +84,7 @@ def not_empty(value: _Items) -> _Items:
 def _count(value: Any) -> Any:
     if (_is_whole(value, 1) and value <= MOST) or value == "any":
         return value
-    raise ValueError(f'{value!r} is not a count; give a whole number, 1 to {MOST:,}, or "any" (as many as a run needs)')
+    raise ValueError(f'{value!r} is not a count; give an integer, 1 to {MOST:,}, or "any" (as many as a run needs)')
 
 
 def _node_ref(value: Any) -> Any:

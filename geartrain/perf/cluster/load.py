@@ -46,7 +46,7 @@ _EMPTY: dict[str, object] = {
     "events": (),
     "recovery": Recovery(),
     "event_time_scale": 1.0,
-    "shares": "equal",
+    "batch_split": "equal",
     "origins": {},
 }
 """Parts that are left out of a file when there is nothing in them."""
@@ -95,7 +95,7 @@ def _summary(device: Device) -> str:
     """Like "80 GiB at 3.35 TB/s, fp32 66.9 TFLOP/s, bf16 989.4 TFLOP/s, 700 W"."""
     rates = [f"{dtype} {format_flops(rate)}" for dtype, rate in device.flops.items() if dtype in _TRAINED]
     power = [] if device.power is None else [POWER.format(device.power)]
-    memory = f"{format_size(device.memory, binary=True)} at {format_rate(device.memory_rate, 'B')}"
+    memory = f"{format_size(device.memory, binary=True)} at {format_rate(device.memory_bandwidth, 'B')}"
     return ", ".join([memory, *rates, *power])
 
 
@@ -142,7 +142,7 @@ def local_cluster() -> Cluster:
         name="cpu",
         flops={"fp32": 32e9, "fp64": 16e9},
         memory=max(memory // cores, 1),
-        memory_rate=10e9,
+        memory_bandwidth=10e9,
         source=f"{measured}; defaults, not measured: 32 GFLOP/s fp32 per core (8 lanes, multiply-add, 2 GHz), 10 GB/s",
     )
     return Cluster(
@@ -150,9 +150,14 @@ def local_cluster() -> Cluster:
         summary="this machine: one CPU core per rank, joined by the loopback interface",
         source=f"{measured}; defaults, not measured: compute rates of a core, loopback of 20 Gbit/s and 20 us",
         nodes=(NodeGroup(name=LOCAL, count="any", device=core, host=Host(source="ranks are processors")),),
-        topology=Star(wire=Wire(rate=2.5e9, latency=20e-6)),
+        topology=Star(link=Wire(bandwidth=2.5e9, latency=20e-6)),
         collectives=Collectives(  # what gloo does
-            all_reduce="ring", broadcast="tree", gather="linear", scatter="linear", all_to_all="pairwise", copies=True
+            all_reduce="ring",
+            broadcast="tree",
+            gather="linear",
+            scatter="linear",
+            all_to_all="pairwise",
+            staging_copy=True,
         ),
     )
 

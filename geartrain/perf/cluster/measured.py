@@ -62,7 +62,7 @@ class CollectiveTime(Spec):
     kind: CollectiveKind
     size: Size
     time: Time
-    least: Time
+    min_time: Time
 
     def algorithm_bandwidth(self) -> float:
         """Bytes per second: size / time."""
@@ -79,7 +79,7 @@ class PairTime(Spec):
     source: Index
     target: Index
     latency: Time
-    rate: WireRate
+    bandwidth: WireRate
 
 
 class CollectiveCurve(Spec):
@@ -107,7 +107,7 @@ class CollectiveCurve(Spec):
     overhead: Time
     size_flat: Size
     size_full: Size
-    rate: WireRate
+    bandwidth: WireRate
     sigmoid: tuple[float, float, float, float]
 
     def seconds(self, nbytes: int) -> float:
@@ -122,7 +122,7 @@ class CollectiveCurve(Spec):
         return min(max(between, self.overhead), self._full(self.size_full))
 
     def _full(self, nbytes: int) -> float:
-        return bus_factor(self.kind, self.ranks) * nbytes / self.rate + self.overhead
+        return bus_factor(self.kind, self.ranks) * nbytes / self.bandwidth + self.overhead
 
 
 class Sharing(Spec):
@@ -141,7 +141,7 @@ class Sharing(Spec):
     slowdown: Annotated[float, Field(ge=1)]
     memory_slowdown: Annotated[float, Field(ge=1)] = 1.0
     cache: Size = 32 << 20
-    steals: Annotated[float, Field(ge=0)] = 0.0
+    overlap_slowdown: Annotated[float, Field(ge=0)] = 0.0
 
 
 class Measurements(Spec):
@@ -161,11 +161,11 @@ class Measurements(Spec):
     ranks: Count
     backend: Text
     tiny_all_reduce: Time | None = None
-    reduction_rate: MemoryRate | None = None
+    reduction_bandwidth: MemoryRate | None = None
     pairs: tuple[PairTime, ...] = ()
     collectives: tuple[CollectiveTime, ...] = ()
     curves: tuple[CollectiveCurve, ...] = ()
-    sharing: tuple[Sharing, ...] = ()
+    contention: tuple[Sharing, ...] = ()
 
     def curve_of(self, kind: str, ranks: int) -> CollectiveCurve | None:
         """The curve of this kind of collective among so many ranks; None if there is none."""
@@ -173,7 +173,7 @@ class Measurements(Spec):
 
     def sharing_of(self, ranks: int) -> Sharing | None:
         """What so many ranks take from each other; None if it was not measured."""
-        return next((one for one in self.sharing if one.ranks == ranks), None)
+        return next((one for one in self.contention if one.ranks == ranks), None)
 
     def time_of(self, kind: str, size: int) -> float | None:
         """What a collective of this kind and size took; None if it was not measured."""

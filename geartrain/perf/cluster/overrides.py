@@ -37,7 +37,7 @@ class WireOverride(Spec):
 
     node: NodeRef
     direction: Literal["up", "down", "both"] = "both"
-    rate: WireRate | None = None
+    bandwidth: WireRate | None = None
     latency: Time | None = None
 
 
@@ -45,8 +45,8 @@ class PairOverride(Spec):
     """A different wire between two nodes of a matrix, given by index or name; `both_ways` unless false."""
 
     pair: tuple[NodeRef, NodeRef]
-    both_ways: bool = True
-    rate: WireRate | None = None
+    bidirectional: bool = True
+    bandwidth: WireRate | None = None
     latency: Time | None = None
 
 
@@ -54,5 +54,5 @@ class Overrides(Spec):
     """What is different for single nodes, wires (star, two_level) and pairs (matrix)."""
 
     nodes: tuple[NodeOverride, ...] = ()
-    wires: tuple[WireOverride, ...] = ()
+    links: tuple[WireOverride, ...] = ()
     pairs: tuple[PairOverride, ...] = ()

@@ -26,7 +26,7 @@ class ServicePlace:
     """
 
     name: str
-    where: Literal["own", "colocated", "switch"] = "own"
+    where: Literal["dedicated", "colocated", "switch"] = "dedicated"
     beside: int | None = None
     rack: int | None = None
 
@@ -94,13 +94,13 @@ class Placement:
         places = [places[seat] for seat in self.seats]
         self.cluster, self.num_workers, self.services = cluster, len(places), tuple(services)
         self.num_ranks = self.num_workers + len(self.services)
-        apart = sum(service.where == "own" and service.rack is None for service in self.services)
+        apart = sum(service.where == "dedicated" and service.rack is None for service in self.services)
         self.num_nodes = used + apart
         self._check_services(used)
         own, racks = iter(range(used, self.num_nodes)), iter(in_racks)
         for service in self.services:
             match service.where:
-                case "own":
+                case "dedicated":
                     places.append((next(own), 0) if service.rack is None else next(racks))
                 case "colocated":
                     places.append(places[service.beside or 0])
@@ -157,7 +157,7 @@ class Placement:
     @property
     def steals(self) -> float:
         """Seconds that computing loses to one of hidden communication, where the cluster has it measured; else 0."""
-        return self.sharing.steals if self.sharing else 0.0
+        return self.sharing.overlap_slowdown if self.sharing else 0.0
 
     def curve(self, kind: str, num_ranks: int) -> CollectiveCurve | None:
         """The measured curve of a kind of collective among so many ranks, if the cluster has one."""
@@ -175,7 +175,7 @@ class Placement:
     def alike(self) -> bool:
         """Whether the way between any two workers is like that between any other two: one to a node, on equal wires."""
         apart = len(set(self.nodes[: self.num_workers])) == self.num_workers
-        return apart and isinstance(self.cluster.topology, Star) and not self.cluster.overrides.wires
+        return apart and isinstance(self.cluster.topology, Star) and not self.cluster.overrides.links
 
     def route(self, src: int, dst: int) -> Route:
         """The links from one rank to another; empty, with zero latency, for ranks on one device."""
@@ -193,7 +193,7 @@ class Placement:
             if (service.beside is None) == (service.where == "colocated"):
                 need = "needs" if service.where == "colocated" else "must not have"
                 raise PlacementError(f"service {service.name!r} is {service.where!r} and {need} a worker `beside` it")
-            if service.rack is not None and service.where != "own":
+            if service.rack is not None and service.where != "dedicated":
                 raise PlacementError(f"service {service.name!r} is {service.where!r} and must not name a `rack`")
             if service.beside is not None and not 0 <= service.beside < self.num_workers:
                 raise PlacementError(
@@ -203,7 +203,7 @@ class Placement:
             if service.where == "switch" and isinstance(self.cluster.topology, Matrix):
                 raise PlacementError(
                     f"service {service.name!r} is placed at the switch, but cluster {self.cluster.name!r} is a matrix "
-                    'of wires and has none; place it "own" or "colocated", or choose a star or two_level cluster'
+                    'of links and has none; place it "dedicated" or "colocated", or choose a star or two_level cluster'
                 )
         have = self.cluster.num_nodes
         if have is not None and self.num_nodes > have:

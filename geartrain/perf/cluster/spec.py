@@ -71,7 +71,7 @@ class Device(Spec):
     name: Text
     flops: Annotated[Mapping[DataType, Flops], AfterValidator(not_empty)]
     memory: Size
-    memory_rate: MemoryRate
+    memory_bandwidth: MemoryRate
     launch_overhead: Time = 0.0
     power: Watts | None = None
     idle_power: Watts | None = None
@@ -80,7 +80,9 @@ class Device(Spec):
     source: Text
 
     def __hash__(self) -> int:
-        return hash((self.name, frozenset(self.flops.items()), self.memory, self.memory_rate, self.launch_overhead))
+        return hash(
+            (self.name, frozenset(self.flops.items()), self.memory, self.memory_bandwidth, self.launch_overhead)
+        )
 
     def flops_of(self, dtype: str) -> float:
         """Peak FLOP per second for a data type; UnknownName when the description of this device lacks it."""
@@ -115,8 +117,8 @@ class Host(Spec):
     """
 
     memory: Size | None = None
-    link_rate: MemoryRate | None = None
-    update_rate: MemoryRate | None = None
+    link_bandwidth: MemoryRate | None = None
+    optimizer_bandwidth: MemoryRate | None = None
     source: Text
 
 
@@ -154,7 +156,7 @@ class Transport(Spec):
 
     name: Text
     efficiency: Annotated[float, Field(gt=0, le=1)] = 1.0
-    per_message: Time = 0.0
+    message_overhead: Time = 0.0
     source: Text
 
 
@@ -175,7 +177,7 @@ class Wire(Spec):
         transport: what its messages reach and cost; left out: all of the payload, and nothing.
     """
 
-    rate: WireRate
+    bandwidth: WireRate
     latency: Time
     mtu: Size | None = None
     header: HeaderSize = 52
@@ -205,12 +207,12 @@ class Wire(Spec):
     @property
     def per_message(self) -> float:
         """Seconds that a message costs at either end."""
-        return 0.0 if self.transport is None else self.transport.per_message
+        return 0.0 if self.transport is None else self.transport.message_overhead
 
     @property
     def goodput(self) -> float:
         """Payload bytes per second each way."""
-        return self.rate * self.efficiency
+        return self.bandwidth * self.efficiency
 
 
 class Switched(Spec):
@@ -227,21 +229,23 @@ class Switched(Spec):
     """
 
     kind: str
-    wire: Wire
-    wire_per: Literal["node", "device"] = "node"
-    cards: Count | None = None
-    inner: Wire | None = None
-    inner_pair: WireRate | None = None
+    link: Wire
+    link_per: Literal["node", "device"] = "node"
+    nics: Count | None = None
+    intra_node: Wire | None = None
+    intra_node_pair_bandwidth: WireRate | None = None
 
     @model_validator(mode="after")
     def _one_way_to_say_it(self) -> Self:
-        if self.cards is not None and self.wire_per == "device":
+        if self.nics is not None and self.link_per == "device":
             raise ValueError(
-                '`cards` and `wire_per = "device"` both say how many wires a node has; give `cards` for a node whose '
-                "collectives use all of them, `wire_per` for devices that each send over their own alone"
+                '`nics` and `link_per = "device"` both say how many links a node has; give `nics` for a node whose '
+                "collectives use all of them, `link_per` for devices that each send over their own alone"
             )
-        if self.inner_pair is not None and self.inner is None:
-            raise ValueError("`inner_pair` needs `inner`, the wire that joins a device to all others of its node")
+        if self.intra_node_pair_bandwidth is not None and self.intra_node is None:
+            raise ValueError(
+                "`intra_node_pair_bandwidth` needs `intra_node`, the link that joins a device to all others of its node"
+            )
         return self
 
 
@@ -284,17 +288,17 @@ class Matrix(Spec):
     """
 
     kind: Literal["matrix"] = "matrix"
-    rate: tuple[tuple[RateCell, ...], ...]
+    bandwidth: tuple[tuple[RateCell, ...], ...]
     latency: tuple[tuple[TimeCell, ...], ...]
-    inner: Wire | None = None
+    intra_node: Wire | None = None
 
     @model_validator(mode="after")
     def _square(self) -> Self:
-        size, problems = len(self.rate), []
-        for key, table in (("rate", self.rate), ("latency", self.latency)):
+        size, problems = len(self.bandwidth), []
+        for key, table in (("bandwidth", self.bandwidth), ("latency", self.latency)):
             if len(table) != size or any(len(row) != size for row in table):
                 shape = f"{len(table)} rows of {', '.join(str(len(row)) for row in table)}"
-                problems.append(f"`{key}` must be square and as large as `rate` ({size}); it has {shape}")
+                problems.append(f"`{key}` must be square and as large as `bandwidth` ({size}); it has {shape}")
                 continue
             cells = ((i, j) for i in range(size) for j in range(size) if (table[i][j] is None) != (i == j))
             for i, j in cells:
@@ -331,10 +335,10 @@ class Collectives(Spec):
     gather: Literal["linear", "tree"] | None = None
     scatter: Literal["linear", "tree"] | None = None
     all_to_all: Literal["pairwise", "linear"] | None = None
-    launch: Time | None = None
-    step: Time | None = None
-    segment: Size | None = None
-    copies: bool | None = None
+    launch_overhead: Time | None = None
+    step_overhead: Time | None = None
+    segment_size: Size | None = None
+    staging_copy: bool | None = None
     source: Text | None = None
 
     def algorithm(self, kind: str) -> str | None:
@@ -371,11 +375,11 @@ class Cluster(Spec):
     topology: Topology
     collectives: Collectives = Collectives()
     overrides: Overrides = Overrides()
-    arrivals: Arrivals | None = None
+    arrival_rate: Arrivals | None = None
     events: tuple[PlannedEvent, ...] = ()
     recovery: Recovery = Recovery()
     event_time_scale: Annotated[float, Field(gt=0)] = 1.0
-    shares: Literal["equal", "speed"] = "equal"
+    batch_split: Literal["equal", "speed"] = "equal"
     origins: Mapping[str, Origin] = {}
     measured: Measurements | None = None
 
@@ -463,32 +467,32 @@ def _group_problems(cluster: Cluster) -> Iterator[str]:
 def _topology_problems(cluster: Cluster) -> Iterator[str]:
     topology = cluster.topology
     for i, group in enumerate(cluster.nodes):
-        if group.devices_per_node > 1 and topology.inner is None:
+        if group.devices_per_node > 1 and topology.intra_node is None:
             yield (
-                f"topology.inner: missing; nodes[{i}] has {group.devices_per_node} devices per node, "
-                "and `inner` is the wire that joins them"
+                f"topology.intra_node: missing; nodes[{i}] has {group.devices_per_node} devices per node, "
+                "and `intra_node` is the link that joins them"
             )
-        cards = topology.cards if isinstance(topology, Switched) else None
+        cards = topology.nics if isinstance(topology, Switched) else None
         if cards is not None and group.devices_per_node % cards:
             yield (
-                f"topology.cards: {cards} cards cannot serve the {group.devices_per_node} device(s) of a node of "
+                f"topology.nics: {cards} NICs cannot serve the {group.devices_per_node} device(s) of a node of "
                 f"nodes[{i}] alike; give a number that divides them"
             )
-    if isinstance(topology, Matrix) and cluster.num_nodes != len(topology.rate):
+    if isinstance(topology, Matrix) and cluster.num_nodes != len(topology.bandwidth):
         have = 'any number of nodes (count = "any")' if cluster.num_nodes is None else f"{cluster.num_nodes} nodes"
-        yield f"topology.rate: has {len(topology.rate)} rows, but there are {have}; a matrix has one row per node"
+        yield f"topology.bandwidth: has {len(topology.bandwidth)} rows, but there are {have}; give one row per node"
 
 
 def _override_problems(cluster: Cluster) -> Iterator[str]:
     overrides, is_matrix = cluster.overrides, isinstance(cluster.topology, Matrix)
-    if overrides.wires and is_matrix:
-        yield "overrides.wires: a matrix has no wire per node; use `overrides.pairs`"
+    if overrides.links and is_matrix:
+        yield "overrides.links: a matrix has no link per node; use `overrides.pairs`"
     if overrides.pairs and not is_matrix:
-        yield "overrides.pairs: only a matrix has a wire per pair of nodes; use `overrides.wires`"
+        yield "overrides.pairs: only a matrix has a link per pair of nodes; use `overrides.links`"
     for i, node in enumerate(overrides.nodes):
         yield from _ref_problems(cluster, f"overrides.nodes[{i}].node", node.node, node.device)
-    for i, wire in enumerate(overrides.wires):
-        yield from _ref_problems(cluster, f"overrides.wires[{i}].node", wire.node)
+    for i, wire in enumerate(overrides.links):
+        yield from _ref_problems(cluster, f"overrides.links[{i}].node", wire.node)
     for i, pair in enumerate(overrides.pairs):
         ends = [list(_ref_problems(cluster, f"overrides.pairs[{i}].pair", ref)) for ref in pair.pair]
         yield from (problem for end in ends for problem in end)
@@ -500,8 +504,8 @@ def _overrides_without_effect(cluster: Cluster) -> Iterator[str]:
     overrides = cluster.overrides
     for kind, given, keys in (
         ("nodes", overrides.nodes, ("speed", "jitter", "straggler")),
-        ("wires", overrides.wires, ("rate", "latency")),
-        ("pairs", overrides.pairs, ("rate", "latency")),
+        ("links", overrides.links, ("bandwidth", "latency")),
+        ("pairs", overrides.pairs, ("bandwidth", "latency")),
     ):
         for i, override in enumerate(given):
             if all(getattr(override, key) is None for key in keys):

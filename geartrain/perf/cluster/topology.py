@@ -95,15 +95,19 @@ def build(cluster: Cluster, num_nodes: int) -> Topology:
     names = [cluster.node_name(node) for node in range(num_nodes)]
     devices = [cluster.node(node)[0].devices_per_node for node in range(num_nodes)]
     topology = cluster.topology
-    inner = _inner_links(topology.inner, names, devices)
-    if isinstance(topology, Switched) and topology.inner is not None and topology.inner_pair is not None:
-        inner += _pair_links(topology.inner_pair * topology.inner.efficiency, names, devices)
+    inner = _inner_links(topology.intra_node, names, devices)
+    if (
+        isinstance(topology, Switched)
+        and topology.intra_node is not None
+        and topology.intra_node_pair_bandwidth is not None
+    ):
+        inner += _pair_links(topology.intra_node_pair_bandwidth * topology.intra_node.efficiency, names, devices)
     if isinstance(topology, Matrix):
         links, find = _matrix(cluster, topology, names)
     else:
         links, find = _switched(cluster, topology, names, devices)
 
-    paired = isinstance(topology, Switched) and topology.inner_pair is not None
+    paired = isinstance(topology, Switched) and topology.intra_node_pair_bandwidth is not None
 
     def find_any(node_a: int, device_a: int, node_b: int, device_b: int) -> tuple[str, ...]:
         if node_a == node_b:
@@ -144,8 +148,8 @@ def _switched(
     cluster: Cluster, topology: Star | TwoLevel, names: list[str], devices: list[int]
 ) -> tuple[list[Link], _Finder]:
     """Star and two levels: up one's own wire, through the core when the leaves differ, down the other's wire."""
-    per_device, cards = topology.wire_per == "device", topology.cards or 1
-    ways = _wires(cluster, topology.wire, len(names))
+    per_device, cards = topology.link_per == "device", topology.nics or 1
+    ways = _wires(cluster, topology.link, len(names))
 
     def ports(node: int) -> list[str]:
         if not per_device and cards == 1:
@@ -153,7 +157,7 @@ def _switched(
         return [f"{names[node]}.{port}" for port in range(devices[node] if per_device else cards)]
 
     links = [
-        Link(f"{port}.{way}", rate, latency, topology.wire.per_message)
+        Link(f"{port}.{way}", rate, latency, topology.link.per_message)
         for node in range(len(names))
         for port in ports(node)
         for way, (rate, latency) in ways[node].items()
@@ -163,7 +167,7 @@ def _switched(
     leaves = math.ceil(len(names) / per_leaf)
     if isinstance(topology, TwoLevel) and leaves > 1:
         wires = max(group.devices_per_node for group in cluster.nodes) if per_device else cards
-        capacity = per_leaf * wires * topology.wire.goodput / topology.oversubscription
+        capacity = per_leaf * wires * topology.link.goodput / topology.oversubscription
         ends = (f"{leaf}.{way}" for leaf in range(leaves) for way in ("up", "down"))
         links += [Link(f"switch/leaf-{end}", capacity, topology.core_latency / 2) for end in ends]
 
@@ -186,12 +190,12 @@ def _wires(cluster: Cluster, wire: Wire, num_nodes: int) -> list[dict[str, tuple
     """For every node and way ("up", "down"): goodput and latency, overrides applied in the order they stand."""
     usual = {"up": (wire.goodput, wire.latency / 2), "down": (wire.goodput, wire.latency / 2)}
     ways = [dict(usual) for _ in range(num_nodes)]
-    for override in cluster.overrides.wires:
+    for override in cluster.overrides.links:
         found = cluster.find(override.node)
         for node in range(found.start, min(found.stop, num_nodes)):
             for way in ("up", "down") if override.direction == "both" else (override.direction,):
                 rate, latency = ways[node][way]
-                rate = rate if override.rate is None else override.rate * wire.efficiency
+                rate = rate if override.bandwidth is None else override.bandwidth * wire.efficiency
                 latency = latency if override.latency is None else override.latency / 2
                 ways[node][way] = (rate, latency)
     return ways
@@ -201,24 +205,24 @@ def _matrix(cluster: Cluster, topology: Matrix, names: list[str]) -> tuple[list[
     """A link of its own for every ordered pair of nodes."""
     num_nodes = len(names)
     pairs = {
-        (a, b): (topology.rate[a][b] or 0.0, topology.latency[a][b] or 0.0)
+        (a, b): (topology.bandwidth[a][b] or 0.0, topology.latency[a][b] or 0.0)
         for a in range(num_nodes)
         for b in range(num_nodes)
         if a != b
     }
     for override in cluster.overrides.pairs:
         a, b = (cluster.find(ref).start for ref in override.pair)
-        for pair in ((a, b), (b, a)) if override.both_ways else ((a, b),):
+        for pair in ((a, b), (b, a)) if override.bidirectional else ((a, b),):
             if pair in pairs:
                 rate, latency = pairs[pair]
-                rate = rate if override.rate is None else override.rate
+                rate = rate if override.bandwidth is None else override.bandwidth
                 pairs[pair] = (rate, latency if override.latency is None else override.latency)
     links = [Link(f"{names[a]}>{names[b]}", *pair) for (a, b), pair in pairs.items()]
 
     def find(node_a: int, device_a: int, node_b: int, device_b: int) -> tuple[str, ...]:
         if SWITCH in (node_a, node_b):
             raise PlacementError(
-                f"cluster {cluster.name!r} is a matrix of wires and has no switch; give the service a node of its own"
+                f"cluster {cluster.name!r} is a matrix of links and has no switch; give the service a node of its own"
             )
         return (f"{names[node_a]}>{names[node_b]}",)
 

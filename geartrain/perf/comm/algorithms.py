@@ -24,7 +24,7 @@ def shares(nbytes: int, num_ranks: int, element: int = 1) -> tuple[int, ...]:
     """Bytes of each rank's share when whole elements are dealt out evenly; the first ranks take what is left over."""
     num_elements, rest = divmod(nbytes, element)
     if rest:
-        raise ValueError(f"{nbytes} bytes are not a whole number of elements of {element} bytes")
+        raise ValueError(f"{nbytes} bytes are not an integer of elements of {element} bytes")
     least, more = divmod(num_elements, num_ranks)
     return tuple((least + (rank < more)) * element for rank in range(num_ranks))
 

@@ -53,7 +53,7 @@ def fit_curve(kind: CollectiveKind, ranks: int, times: Sequence[CollectiveTime])
         overhead=overhead,
         size_flat=rows[flat][0],
         size_full=max(rows[full][0], rows[flat][0] + 1),
-        rate=max(_large_rate(rows, factor, overhead, full), rates[full]),
+        bandwidth=max(_large_rate(rows, factor, overhead, full), rates[full]),
         sigmoid=_sigmoid(points) if points else (0.0, 0.0, 1.0, math.log10(rates[full])),
     )
 

@@ -125,7 +125,7 @@ def place_collective(
 def _choice(place: Placement, kind: str) -> str | None:
     """Over all cards of a node where it has several; None for the choice by size."""
     topology = place.cluster.topology
-    several = isinstance(topology, Switched) and (topology.cards or 1) > 1
+    several = isinstance(topology, Switched) and (topology.nics or 1) > 1
     return next(iter(CHANNELS[kind])) if several and kind in CHANNELS else None
 
 
@@ -157,9 +157,9 @@ def _over_channels(
     loads = {int(link): int(carried[link]) for link in np.flatnonzero(carried)}
     sent = np.bincount(form.sources, sizes, minlength=len(ranks)).astype(np.int64).tolist()
     busy = _busy(place, loads)
-    steps = (form.inner + form.outer) * (library.step or 0.0) if algorithm == "rings" and form.outer else 0.0
+    steps = (form.inner + form.outer) * (library.step_overhead or 0.0) if algorithm == "rings" and form.outer else 0.0
     stream = form.busiest * int(sizes.max())
-    lost = _pieces(form, busy, laid.sending, max(1.0, stream / (library.segment or SEGMENT)))
+    lost = _pieces(form, busy, laid.sending, max(1.0, stream / (library.segment_size or SEGMENT)))
     fixed = _launch(place, ranks) + laid.path + steps + lost
     return PlacedCollective(algorithm, fixed, busy, loads, tuple(zip(sent, laid.counts, strict=True)))
 
@@ -215,7 +215,7 @@ def _pieces(form: Channels, busy: float, sending: float, least: float) -> float:
 
 
 def _launch(place: Placement, ranks: Sequence[int]) -> float:
-    return (place.cluster.collectives.launch or 0.0) if len(ranks) > 1 else 0.0
+    return (place.cluster.collectives.launch_overhead or 0.0) if len(ranks) > 1 else 0.0
 
 
 def _busy(place: Placement, loads: dict[int, int]) -> float:

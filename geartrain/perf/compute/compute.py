@@ -164,7 +164,7 @@ class Roofline(ComputeModel):
 
     def seconds(self, work: Work, device: Device) -> float:
         launch = work.num_kernels * device.launch_overhead
-        memory = work.nbytes / device.memory_rate
+        memory = work.nbytes / device.memory_bandwidth
         if not work.flop:
             return launch + memory
         return launch + max(work.flop / (_flops(device, work.dtype) * self.efficiency), memory)

@@ -20,8 +20,8 @@ COPY, UPDATE = "copy between device and host", "update on the host"
 _UPDATE_RATE = 11e9
 
 USUAL = Host(
-    link_rate=12e9,
-    update_rate=_UPDATE_RATE,
+    link_bandwidth=12e9,
+    optimizer_bandwidth=_UPDATE_RATE,
     source="""
 default: link: about what PCIe 3.0 x16 leaves of 15.75 GB/s; update: fitted, as a step of LLaMA 7B on 8 A800 takes \
 16.8 s more when two Intel 8358 update its 6.7 billion parameters (DeepSpeed; gist chenyaofo/d4cd6a20)""",
@@ -54,8 +54,12 @@ def host_share(place: Placement, rank: int) -> HostShare:
     """Of a rank's host; the workers of a machine share it alike."""
     host = place.host(rank) or USUAL
     workers = max(1, place.nodes[: place.num_workers].count(place.node(rank)))
-    rate = (host.update_rate or _UPDATE_RATE) / workers if host.link_rate else place.device(rank).memory_rate
-    return HostShare(host.link_rate, rate, host.memory and host.memory // workers)
+    rate = (
+        (host.optimizer_bandwidth or _UPDATE_RATE) / workers
+        if host.link_bandwidth
+        else place.device(rank).memory_bandwidth
+    )
+    return HostShare(host.link_bandwidth, rate, host.memory and host.memory // workers)
 
 
 def copy_work(nbytes: int) -> Work:

@@ -302,7 +302,7 @@ class Profiled(ComputeModel):
         if lookup is None or profile.cache is None or profile.cache_rate is None:
             return None
         rest = max(0.0, work.nbytes - 4.0 * lookup.per_sample * lookup.width)
-        rates = {"cache_rate": profile.cache_rate, "memory_rate": profile.device.memory_rate}
+        rates = {"cache_rate": profile.cache_rate, "memory_rate": profile.device.memory_bandwidth}
         return lookup_seconds(lookup, 1, cache=profile.cache, rest=rest, **rates)
 
     def report(self) -> tuple[str, ...]:

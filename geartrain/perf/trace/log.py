@@ -131,7 +131,7 @@ class Restart:
 
     def __str__(self) -> str:
         """In words."""
-        went_on = f"{self.workers} workers went on {format_time(self.resumed - self.time)} later"
+        went_on = f"{self.workers} workers continued {format_time(self.resumed - self.time)} later"
         return f"{self.why}; {went_on}, {format_time(self.lost_work)} of work was lost"
 
 

@@ -24,7 +24,7 @@ _COLUMNS = ("time", "compute", "exposed_communication", "wait", "bytes_sent", "m
 def summarise(record: RunRecord, split: Split) -> dict[str, Any]:
     """SI units. `time` is when the last rank ended: virtual seconds under the simulated engine, real ones elsewhere."""
     slowest = _slowest(split)
-    lost = [f"Rank {rank} {how}; the others went on." for rank, how in record.lost.items()]
+    lost = [f"Rank {rank} {how}; the others continued." for rank, how in record.lost.items()]
     return {
         "engine": record.engine,
         "virtual": record.virtual,
@@ -54,7 +54,7 @@ def summary_table(summary: dict[str, Any]) -> Table:
 def _rows(ranks: Sequence[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
     if len(ranks) <= MOST_ROWS:
         return [(f"{row['rank']}" if row["role"] == "worker" else f"{row['rank']} {row['role']}", row) for row in ranks]
-    kinds = (("least", min), ("median", median), ("most", max))
+    kinds = (("min", min), ("median", median), ("max", max))
     return [(label, {name: pick(row[name] for row in ranks) for name in _COLUMNS}) for label, pick in kinds]
 
 
@@ -90,9 +90,7 @@ def _reasons(split: Split, slowest: RankSplit) -> dict[str, Any]:
     ordered = sorted(seconds.items(), key=lambda item: -item[1])
     return {
         "rank": slowest.rank,
-        "stood_still": [
-            {"kind": kind, "what": what, "on": on, "seconds": length} for (kind, what, on), length in ordered
-        ],
+        "stalls": [{"kind": kind, "what": what, "on": on, "seconds": length} for (kind, what, on), length in ordered],
         "waited_for": sum(length for (_, on), length in split.waits().items() if on == slowest.rank),
     }
 
@@ -104,10 +102,10 @@ def _sentence(split: Split, slowest: RankSplit) -> str:
     tied = any(rank.total.end > total.end for rank in split.ranks)
     among = f" (it waited least of those that ended within {_LATE:.0%})" if tied else ""
     begin = f"Slowest is rank {slowest.rank}{among}: {format_time(total.time)}, {share}"
-    if not reasons["stood_still"]:
+    if not reasons["stalls"]:
         end = "it never waited"
     else:
-        most = reasons["stood_still"][0]
+        most = reasons["stalls"][0]
         length, what = format_time(most["seconds"]), most["what"]
         if most["kind"] == "communication":
             other = "" if most["on"] is None else f" with rank {most['on']}"

@@ -237,7 +237,7 @@ def _some_of(segments: Sequence[range], which: str, name: str) -> list[range]:
         first, _, last = run.partition("-")
         places.update(range(int(first), int(last or first) + 1))
     if max(places, default=0) >= len(segments):
-        raise ConfigurationError(f"checkpointing={which}: {name} has {len(segments)} block(s), counted from 0")
+        raise ConfigurationError(f"activation_checkpoint={which}: {name} has {len(segments)} block(s), counted from 0")
     return [segments[place] for place in sorted(places)]
 
 

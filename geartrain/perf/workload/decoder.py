@@ -63,7 +63,8 @@ def decoder(workload: Workload) -> Decoder:
         if workload.num_parameters == found.depth * found.block_numel + ends and _alike(groups):
             return found
     raise ConfigurationError(
-        f"{workload.name} is no transformer like Llama: blocks of attention and gated linear maps without biases, and "
+        f"{workload.name} is no transformer like Llama: blocks of attention and gated linear layers without biases, "
+        f"and "
         "scores that are not the embedding.\n  use a workload like llama2-7b or llama3-70b"
     )
 

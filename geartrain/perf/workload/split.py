@@ -92,8 +92,8 @@ def _why_none(name: str, blocks: Sequence[SequenceBlock], size: int) -> str:
     elif uneven := next((block.positions for block in blocks if block.positions % size), None):
         found = f"has sequences of {uneven} positions, which {size} workers cannot share evenly"
     else:
-        found = f"has no blocks of which {size} workers can split all linear maps (nn.Linear) evenly"
-    return f"sequence=true: {name} {found}; give another size, or sequence=false"
+        found = f"has no blocks of which {size} workers can split all linear layers (nn.Linear) evenly"
+    return f"sequence_parallel=true: {name} {found}; give another size, or sequence_parallel=false"
 
 
 def roles(workload: Workload, size: int, sequence: bool = False) -> list[Role]:

@@ -47,12 +47,12 @@ class QSGD(Recipe):
     needs = Needs(attachable=True)
 
     levels: Annotated[int, Range(1, 127)] = 7
-    block: Count = 512
+    block_size: Count = 512
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 
     @property
     def parts(self) -> Parts:
         """What it is made of."""
-        codec = qsgd.QSGD(levels=self.levels, block=self.block)
+        codec = qsgd.QSGD(levels=self.levels, block_size=self.block_size)
         return Parts(codec=codec, exchange=GatherSum(), bucket_size=self.bucket_size, overlap=self.overlap)

@@ -67,8 +67,8 @@ class ABSSGD(Strategy):
     gradients one step late, lr * curvature must stay below 1.
 
     Example:
-        >>> str(ABSSGD(micro_batch=16))
-        'abs_sgd:micro_batch=16'
+        >>> str(ABSSGD(microbatch_size=16))
+        'abs_sgd:microbatch_size=16'
     """
 
     name = "abs_sgd"
@@ -79,16 +79,19 @@ class ABSSGD(Strategy):
     no_loop = "it decides while a step runs how many batches that takes; a loop has decided before, as pipe_sgd lets it"
     on_resize = "own"
 
-    micro_batch: Count = 8
-    least: Count = 1
-    most: Count = 64
-    target: Count | None = None
-    rate: Positive = 0.5
+    microbatch_size: Count = 8
+    min_microbatches: Count = 1
+    max_microbatches: Count = 64
+    target_batch: Count | None = None
+    lr_scale: Positive = 0.5
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.most < self.least:
-            raise StrategyError(f"abs_sgd: most={self.most} is less than least={self.least}; give {self.least} or more")
+        if self.max_microbatches < self.min_microbatches:
+            raise StrategyError(
+                f"abs_sgd: max_microbatches={self.max_microbatches} is less than "
+                f"min_microbatches={self.min_microbatches}; give {self.min_microbatches} or more"
+            )
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return _OpenBatchWorker(self, ctx, task)
@@ -109,9 +112,9 @@ class ABSSGD(Strategy):
         asking, asks = native_collective(place, "all_reduce", 8, 4)
         update = cost_terms.slowest(workload, place, workers, model).update
         # A worker asks at the end of a micro-batch, and answers come while it computes the next one.
-        asked = [self._boundary(max(seconds, self.least * grain), grain) * grain for grain in grains]
+        asked = [self._boundary(max(seconds, self.min_microbatches * grain), grain) * grain for grain in grains]
         answered = max(asked) + asking
-        counts = [min(self.most, self._boundary(answered, grain)) for grain in grains]
+        counts = [min(self.max_microbatches, self._boundary(answered, grain)) for grain in grains]
         ends = [count * grain for count, grain in zip(counts, grains, strict=True)]
         end = max(answered, *ends)
         exposed = max(0.0, seconds - min(ends))
@@ -121,7 +124,7 @@ class ABSSGD(Strategy):
             wait=end - exposed - min(ends),
             hidden_communication=seconds - exposed,
             sent=tuple(one + other for one, other in zip(sums, asks, strict=True)),
-            memory=cost_terms.worker_memory(workload, self.micro_batch, sent=workload.gradient_bytes),
+            memory=cost_terms.worker_memory(workload, self.microbatch_size, sent=workload.gradient_bytes),
             notes=(
                 f"a round, in which workers use {self._samples(counts)} samples; one more count for each missed target",
             ),
@@ -129,15 +132,15 @@ class ABSSGD(Strategy):
 
     def _grain(self, rank: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
         """Seconds of one micro-batch on one worker."""
-        times = step_times(workload, place.device(rank), self.micro_batch, model)
+        times = step_times(workload, place.device(rank), self.microbatch_size, model)
         return (sum(times.forward) + sum(times.backward)) / place.speed(rank)
 
     def _boundary(self, moment: float, grain: float) -> int:
         """Micro-batches until the first of them ends that does so at `moment` or later; never more than `most`."""
-        return min(self.most, math.ceil(moment / grain * (1 - 1e-9)))
+        return min(self.max_microbatches, math.ceil(moment / grain * (1 - 1e-9)))
 
     def _samples(self, counts: Sequence[int]) -> str:
-        return " + ".join(str(count * self.micro_batch) for count in counts)
+        return " + ".join(str(count * self.microbatch_size) for count in counts)
 
 
 class _Sums:
@@ -193,13 +196,13 @@ class _OpenBatchWorker(Worker):
         self._nonfinite_flag = nonfinite_flag_of(self.model)
         self._optimizer = task.optimizer(parameters)
         for group in self._optimizer.param_groups:
-            group["lr"] *= strategy.rate
+            group["lr"] *= strategy.lr_scale
         self._mine, self._sent = _Sums(parameters), _Sums(parameters)
         self._samples, self._begun = 0, False  # samples in _mine; whether a round has left something to send
         self._told = torch.zeros(2, dtype=torch.float32, device=ctx.device)  # samples; whether that is all it may do
-        if ctx.meta and strategy.target is not None:
+        if ctx.meta and strategy.target_batch is not None:
             raise StrategyError(
-                f"{strategy} counts samples at run time, which a timing-only run cannot; leave target out"
+                f"{strategy} counts samples at run time, which a timing-only run cannot; leave target_batch out"
             )
         self._lanes = [self._lane(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
 
@@ -240,18 +243,18 @@ class _OpenBatchWorker(Worker):
         strategy, total, count, asking, ended = self._strategy, 0.0, 0, False, False
         self._mine.install()
         while not ended:
-            if count < strategy.most:
+            if count < strategy.max_microbatches:
                 loss = self._micro_batch(batches)
                 # Reading it waits for the device, ahead of which a worker would take more micro-batches than it need.
                 total += 0.0 if self._ctx.meta else loss.item()
                 count += 1
             asking, ended = self._ask(count, asking)
-        self._samples, self._begun = count * strategy.micro_batch, True
+        self._samples, self._begun = count * strategy.microbatch_size, True
         return None if self._ctx.meta else total / count, self._samples
 
     def _micro_batch(self, batches: Batches) -> Tensor:
         """Add the gradients of a micro-batch; its mean loss."""
-        size = self._strategy.micro_batch
+        size = self._strategy.microbatch_size
         batch = on_device(batches.take(size), self._ctx.device)
         with same_pass(self._task, self.model, batch):
             loss = self._task.loss(self.model, batch)
@@ -266,14 +269,14 @@ class _OpenBatchWorker(Worker):
         A worker asks once it has its sum and enough micro-batches, and computes on until all have asked. One that may
         compute no more waits.
         """
-        samples, full = count * self._strategy.micro_batch, count >= self._strategy.most
+        samples, full = count * self._strategy.microbatch_size, count >= self._strategy.max_microbatches
         if not self._lanes:
-            return False, count >= self._strategy.least and self._enough(samples, full)
+            return False, count >= self._strategy.min_microbatches and self._enough(samples, full)
         sums, counts = self._lanes
         if full:
             sums.wait()
         if not asking:
-            if count < self._strategy.least or not sums.ready():
+            if count < self._strategy.min_microbatches or not sums.ready():
                 return False, False
             self._told[0], self._told[1] = samples, full
             counts.start(self._told)
@@ -281,10 +284,10 @@ class _OpenBatchWorker(Worker):
             counts.wait()
         if not counts.ready():
             return True, False
-        return False, self._strategy.target is None or self._enough(*self._told.tolist())
+        return False, self._strategy.target_batch is None or self._enough(*self._told.tolist())
 
     def _enough(self, samples: float, full: float) -> bool:
-        target = self._strategy.target
+        target = self._strategy.target_batch
         return target is None or samples >= target or full == self._ctx.num_workers
 
     def _apply(self) -> None:

@@ -75,8 +75,8 @@ class AdaScale(Strategy):
     too, because SGD adds it after the gain. The authors did not test it with Adam.
 
     Example:
-        >>> str(AdaScale(accumulate=4))
-        'adascale:accumulate=4'
+        >>> str(AdaScale(num_microbatches=4))
+        'adascale:num_microbatches=4'
     """
 
     name = "adascale"
@@ -85,7 +85,7 @@ class AdaScale(Strategy):
     needs = Needs(lanes=True, attachable=True)
     on_resize = "equal"
 
-    accumulate: Count = 1
+    num_microbatches: Count = 1
     accumulation: Literal["mean", "sum"] = "mean"
     scale: Positive | None = None
     exchange: Exchange = "native"
@@ -98,7 +98,7 @@ class AdaScale(Strategy):
         return Synchronous(exchange=self.exchange, bucket_size=self.bucket_size, overlap=self.overlap)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(ctx, task, self.attach, passes=self.accumulate)
+        return TaskWorker(ctx, task, self.attach, passes=self.num_microbatches)
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
         return _AdaScale(self, ctx, loop)
@@ -111,7 +111,7 @@ class AdaScale(Strategy):
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
         plain = self.synchronous.cost(workload, place, batch, model)
-        if place.num_workers * self.accumulate == 1:
+        if place.num_workers * self.num_microbatches == 1:
             return plain
         size = max(workload.element_size, 4)
         seconds, traffic = native_collective(place, "all_reduce", size, size)
@@ -126,20 +126,20 @@ class AdaScale(Strategy):
 
     def _memory(self, workload: Workload, place: Placement, batch: int) -> dict[str, int]:
         """In all passes but the last gradients are made beside the buckets; squares are made of a bucket at a time."""
-        samples = -(-max(cost_terms.shares(place, batch)) // self.accumulate)
+        samples = -(-max(cost_terms.shares(place, batch)) // self.num_microbatches)
         size = workload.gradient_bytes
         squares = min(size, self.bucket_size or size)
         return cost_terms.worker_memory(
             workload,
             samples,
-            gradients="kept" if self.overlap or self.accumulate > 1 else "moved",
+            gradients="kept" if self.overlap or self.num_microbatches > 1 else "moved",
             afterwards=squares,
-            added=size if self.accumulate > 1 else 0,
+            added=size if self.num_microbatches > 1 else 0,
         )
 
     def _squares_time(self, workload: Workload, place: Placement, model: ComputeModel) -> float:
         """Seconds in which the slowest worker adds up squares: in each pass, and of the mean."""
-        sums = self.accumulate + 1
+        sums = self.num_microbatches + 1
         numel, tensors = sums * workload.num_parameters, sums * len(workload.parameters)
         work = Work("squares", 2 * numel, numel * workload.element_size, workload.dtype, tensors)
         return cost_terms.slowest_time(work, place, model)

@@ -82,7 +82,7 @@ class _PipeSGD(Attachment):
 
     def __init__(self, ctx: Context, loop: Loop) -> None:
         if loop.skip_unused:
-            raise StrategyError("pipe_sgd gives parameters that nobody used a gradient of zero; leave out skip_unused")
+            raise StrategyError("pipe_sgd gives parameters that no rank used a gradient of zero; leave out skip_unused")
         self._loop, self._parameters = loop, trainable(loop.model)
         self._sent, self._next = FlatSum(ctx, self._parameters), FlatSum(ctx, self._parameters)
         self._in_flight = False

@@ -47,14 +47,14 @@ class Single(Strategy):
     paper = papers.PS_P2P_RING
     needs = Needs(attachable=True)
 
-    accumulate: Count = 1
+    num_microbatches: Count = 1
 
     def roles(self, num_workers: int) -> Roles:
         _check_alone(num_workers)
         return Roles()
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(ctx, task, self.attach, passes=self.accumulate if self.accumulate > 1 else None)
+        return TaskWorker(ctx, task, self.attach, passes=self.num_microbatches if self.num_microbatches > 1 else None)
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
         _check_alone(ctx.num_workers)
@@ -62,14 +62,14 @@ class Single(Strategy):
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
         _check_alone(place.num_workers)
-        passes = cost_terms.in_passes(place, batch, self.accumulate)
+        passes = cost_terms.in_passes(place, batch, self.num_microbatches)
         compute = cost_terms.slowest(workload, place, batch, model, buckets=False, dealt=passes[-1][1])
         earlier = cost_terms.earlier_passes(workload, place, passes, model)
         return Cost(
             compute=earlier + compute.gradient + compute.update,
             sent=(Traffic(),) * place.num_ranks,
             memory=cost_terms.worker_memory(
-                workload, max(passes[0][1]), gradients="kept" if self.accumulate > 1 else "fresh"
+                workload, max(passes[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
             ),
         )
 

@@ -79,10 +79,10 @@ class Synchronous(Strategy):
     overlap: bool = True
     bucket_size: Size | None = 25 * 2**20
     exchange: Exchange = "native"
-    accumulate: Count = 1
+    num_microbatches: Count = 1
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(ctx, task, self.attach, passes=self.accumulate if self.accumulate > 1 else None)
+        return TaskWorker(ctx, task, self.attach, passes=self.num_microbatches if self.num_microbatches > 1 else None)
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
         def make(layouts: Sequence[Layout]) -> BucketExchange:
@@ -98,11 +98,11 @@ class Synchronous(Strategy):
                 for exchange in get_args(Exchange)[1:]
             ),
             Equivalence(Synchronous(exchange="ring", overlap=False), "equals", Synchronous()),
-            Equivalence(Synchronous(accumulate=2), "close", Synchronous()),
+            Equivalence(Synchronous(num_microbatches=2), "close", Synchronous()),
         )
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        passes = cost_terms.in_passes(place, batch, self.accumulate)
+        passes = cost_terms.in_passes(place, batch, self.num_microbatches)
         compute = cost_terms.slowest(workload, place, batch, model, dealt=passes[-1][1])
         earlier = cost_terms.earlier_passes(workload, place, passes, model)
         groups, numels = cost_terms.buckets(workload, self.bucket_size)
@@ -117,8 +117,8 @@ class Synchronous(Strategy):
             memory=cost_terms.worker_memory(
                 workload,
                 max(passes[0][1]),
-                gradients="kept" if self.overlap or self.accumulate > 1 else "moved",
-                added=workload.gradient_bytes if self.accumulate > 1 else 0,
+                gradients="kept" if self.overlap or self.num_microbatches > 1 else "moved",
+                added=workload.gradient_bytes if self.num_microbatches > 1 else 0,
             ),
             notes=(f"{len(groups)} bucket(s), exchanged one after another",),
         )
@@ -130,3 +130,7 @@ class Synchronous(Strategy):
         if self.exchange != "native":
             return cost_terms.own_collective(place, "all_reduce", self.exchange, numel, workload, model)
         return cost_terms.native_all_reduce(place, numel, workload)
+
+
+DDP = Synchronous
+"""`Synchronous` under the name that PyTorch gives this algorithm."""

@@ -180,7 +180,7 @@ class DPSGD(Strategy):
     def _remarks(self) -> Sequence[str]:
         remarks = []
         if self.graph == "random_ring":
-            remarks.append("the time is that of the drawn order of step 0 where learners' wires differ")
+            remarks.append("the time is that of the drawn order of step 0 where learners' links differ")
         if self.consensus_every:
             remarks.append(f"the mean over {self.consensus_every} steps, of which one measures the consensus distance")
         return remarks

@@ -73,8 +73,8 @@ class Streams(Strategy):
     loses nothing. Neighbours' averages are for wires on which an all-reduce has too many messages.
 
     Example:
-        >>> str(Streams(rounds=3, arrivals=50000.0))
-        'streams:rounds=3,arrivals=50000.0'
+        >>> str(Streams(rounds=3, arrival_rate=50000.0))
+        'streams:rounds=3,arrival_rate=50000.0'
     """
 
     name = "streams"
@@ -86,15 +86,15 @@ class Streams(Strategy):
     rounds: int = 0
     graph: Literal["ring", "exponential"] = "ring"
     accelerated: bool = False
-    arrivals: Positive | None = None
+    arrival_rate: Positive | None = None
 
     def planned(
         self, workload: Workload | None, place: Placement, batch: int, model: ComputeModel = ROOFLINE
     ) -> Strategy:
-        return replace(self, arrivals=place.cluster.arrivals) if self.arrivals is None else self
+        return replace(self, arrival_rate=place.cluster.arrival_rate) if self.arrival_rate is None else self
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        stream = _Stream(ctx, self.arrivals)
+        stream = _Stream(ctx, self.arrival_rate)
         return TaskWorker(ctx, task, partial(_Streams, self, stream), stream.take)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -107,25 +107,25 @@ class Streams(Strategy):
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
         cost = self._step_cost(workload, place, batch, model)
-        if self.arrivals is None:
+        if self.arrival_rate is None:
             return cost
-        missing = batch / self.arrivals - cost.step_time
+        missing = batch / self.arrival_rate - cost.step_time
         if missing >= 0:
             return replace(cost, wait=cost.wait + missing, notes=(*cost.notes, "no data is dropped"))
-        share = 1 - batch / (self.arrivals * cost.step_time)
+        share = 1 - batch / (self.arrival_rate * cost.step_time)
         least = self.least_batch(workload, place, model)
         way = f"none with a batch of {least:,} or more" if least else "no batch avoids it: workers compute too slowly"
         return replace(cost, notes=(*cost.notes, f"{share:.1%} of the data is dropped; {way}"))
 
     def least_batch(self, workload: Workload, place: Placement, model: ComputeModel = ROOFLINE) -> int | None:
         """The smallest global batch of which a step takes no longer than it takes to arrive; None: there is none."""
-        if self.arrivals is None:
+        if self.arrival_rate is None:
             return place.num_workers
 
         def loses(batch: int) -> bool:
             return self._step_cost(workload, place, batch, model).step_time * rate > batch
 
-        rate, enough = self.arrivals, place.num_workers
+        rate, enough = self.arrival_rate, place.num_workers
         while loses(enough):
             enough *= 2
             if enough > MOST:
@@ -250,7 +250,7 @@ class _Streams(GradientAttachment):
         self._flat.put(_between(self._v, self._w, 2 / (self._step + 2)))  # y of the next step
 
     def record(self) -> Mapping[str, float]:
-        return {"dropped": self._stream.dropped} if self._strategy.arrivals else {}
+        return {"dropped": self._stream.dropped} if self._strategy.arrival_rate else {}
 
     def state_dict(self) -> dict[str, Any]:
         return {"step": self._step, "w": self._w, "v": self._v, "stream": self._stream.state_dict()}

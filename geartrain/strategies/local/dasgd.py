@@ -58,7 +58,7 @@ class DaSGD(ModelAveraging):
     plain_alone = False
 
     delay: int = 1
-    kept: Annotated[float, Range(0, 1)] = 0.25
+    local_weight: Annotated[float, Range(0, 1)] = 0.25
     merge: Literal["blend", "displacement"] = "blend"
 
     def __post_init__(self) -> None:
@@ -73,13 +73,13 @@ class DaSGD(ModelAveraging):
         return _DaSGD(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        whole = DaSGD(period=5, delay=5, kept=0.0, merge="displacement")
+        whole = DaSGD(period=5, delay=5, local_weight=0.0, merge="displacement")
         return (
-            Equivalence(DaSGD(period=1, delay=0, kept=0.0), "close", Synchronous(), linear=True),
-            Equivalence(DaSGD(delay=0, kept=0.0), "equals", LocalSGD()),
-            Equivalence(DaSGD(period=2, delay=0, kept=0.0), "equals", LocalSGD(period=2)),
+            Equivalence(DaSGD(period=1, delay=0, local_weight=0.0), "close", Synchronous(), linear=True),
+            Equivalence(DaSGD(delay=0, local_weight=0.0), "equals", LocalSGD()),
+            Equivalence(DaSGD(period=2, delay=0, local_weight=0.0), "equals", LocalSGD(period=2)),
             Equivalence(whole, "equals", CoCoDSGD()),
-            Equivalence(DaSGD(period=1, delay=1, kept=0.0, merge="displacement"), "equals", CoCoDSGD(period=1)),
+            Equivalence(DaSGD(period=1, delay=1, local_weight=0.0, merge="displacement"), "equals", CoCoDSGD(period=1)),
             Equivalence(DaSGD(delay=0), "equals", Single(), num_workers=1),
             Equivalence(DaSGD(merge="displacement"), "equals", Single(), num_workers=1),
         )
@@ -97,9 +97,9 @@ class DaSGD(ModelAveraging):
 
 class _DaSGD(Averaging):
     def __init__(self, strategy: DaSGD, ctx: Context, loop: Loop) -> None:
-        self._kept, self._blends = strategy.kept, strategy.merge == "blend"
+        self._kept, self._blends = strategy.local_weight, strategy.merge == "blend"
         super().__init__(ctx, loop, Every(period=strategy.period, delay=strategy.delay), keep_sent=not self._blends)
-        self._replaces = strategy.delay == 0 and strategy.kept == 0
+        self._replaces = strategy.delay == 0 and strategy.local_weight == 0
 
     def after_step(self) -> None:
         super().after_step()

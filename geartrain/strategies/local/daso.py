@@ -98,8 +98,8 @@ class DASO(Strategy):
     delay: int = 1
     warmup: int = 0
     cooldown: int = 0
-    epoch: int = 0
-    longest: Count = 8
+    steps_per_epoch: int = 0
+    max_period: Count = 8
     bucket_size: Size | None = 25 * 2**20
 
     def __post_init__(self) -> None:
@@ -115,8 +115,8 @@ class DASO(Strategy):
         return self.period
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        if self.epoch and ctx.meta:
-            raise StrategyError(f"{self} follows the loss, which shapes do not have; leave out epoch")
+        if self.steps_per_epoch and ctx.meta:
+            raise StrategyError(f"{self} follows the loss, which meta tensors do not have; leave out steps_per_epoch")
         return Alone() if ctx.num_workers == 1 else _DASO(self, ctx, loop)
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
@@ -157,7 +157,7 @@ class DASO(Strategy):
             Equivalence(DASO(delay=0), "equals", LocalSGD()),
             Equivalence(DASO(warmup=1000), "equals", DASO(period=1, delay=0)),
             Equivalence(DASO(cooldown=1), "equals", DASO(period=1, delay=0)),
-            Equivalence(DASO(), "equals", DaSGD(kept=0.5), num_workers=2),
+            Equivalence(DASO(), "equals", DaSGD(local_weight=0.5), num_workers=2),
         )
 
 
@@ -214,7 +214,7 @@ class _DASO(GradientAttachment):
         self._moved = False  # whether the workers were in other machines when their state was saved
 
     def observe(self, loss: Tensor) -> None:
-        if self._strategy.epoch:
+        if self._strategy.steps_per_epoch:
             self._loss = loss.detach() + (0.0 if self._loss is None else self._loss)
 
     def after_step(self) -> None:
@@ -226,7 +226,7 @@ class _DASO(GradientAttachment):
             return
         settings, step, delay = self._strategy, self._step, self._rhythm.delay
         waits = step <= settings.warmup or 0 < settings.cooldown <= step
-        if settings.epoch and step % settings.epoch == 0:
+        if settings.steps_per_epoch and step % settings.steps_per_epoch == 0:
             waits = True
             self._follow_loss()
         if waits:
@@ -246,13 +246,13 @@ class _DASO(GradientAttachment):
         if self._loss is None:
             raise StrategyError(
                 f"{self._strategy} follows the loss, and this loop has told none.\n"
-                "  say geartrain.attached(optimizer).observe(loss) in every step, or leave out epoch"
+                "  say geartrain.attached(optimizer).observe(loss) in every step, or leave out steps_per_epoch"
             )
-        mean = self._loss / (self._strategy.epoch * self._ctx.num_workers)
+        mean = self._loss / (self._strategy.steps_per_epoch * self._ctx.num_workers)
         dist.all_reduce(mean, group=self._ctx.workers)
         self._loss = None
         if self._step > self._strategy.warmup:
-            self._rhythm = self._rhythm.after(mean.item(), self._strategy.longest)
+            self._rhythm = self._rhythm.after(mean.item(), self._strategy.max_period)
 
     def finish(self) -> None:
         """All models become their average."""

@@ -54,13 +54,13 @@ class DiLoCo(ModelAveraging):
 
     period: Count = 20
     outer_lr: Positive = 0.7
-    momentum: Momentum = 0.9
+    outer_momentum: Momentum = 0.9
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
         return _DiLoCo(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        plain = DiLoCo(period=4, outer_lr=1.0, momentum=0.0)
+        plain = DiLoCo(period=4, outer_lr=1.0, outer_momentum=0.0)
         return (Equivalence(plain, "close", LocalSGD(), tolerance=1e-5),)
 
     def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
@@ -73,7 +73,7 @@ class _DiLoCo(Averaging):
 
     def __init__(self, strategy: DiLoCo, ctx: Context, loop: Loop) -> None:
         super().__init__(ctx, loop, Every(period=strategy.period))
-        self._lr, self._momentum = strategy.outer_lr, strategy.momentum
+        self._lr, self._momentum = strategy.outer_lr, strategy.outer_momentum
         self._theta = self._average.copy_of_parameters()
         self._velocity = [torch.zeros_like(theta) for theta in self._theta]
 

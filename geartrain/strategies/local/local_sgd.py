@@ -46,14 +46,14 @@ class LocalSGD(ModelAveraging):
     take the same number of steps: if a gradient scaler skips a step on one worker only, the run ends with an error.
 
     Example:
-        >>> str(LocalSGD(period=8, switch=100))
-        'local_sgd:period=8,switch=100'
+        >>> str(LocalSGD(period=8, warmup=100))
+        'local_sgd:period=8,warmup=100'
     """
 
     name = "local_sgd"
     paper = papers.LOCAL_SGD
 
-    switch: int = 0
+    warmup: int = 0
     weights: Literal["samples", "equal"] = "samples"
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
@@ -64,31 +64,31 @@ class LocalSGD(ModelAveraging):
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
             Equivalence(LocalSGD(period=1), "close", Synchronous(), linear=True),
-            Equivalence(LocalSGD(switch=1000), "equals", Synchronous()),
+            Equivalence(LocalSGD(warmup=1000), "equals", Synchronous()),
             Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
         )
 
     def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
         # Copy into the flat tensor, weigh, copy back tensor by tensor. Before `switch` gradients are summed as well.
-        copies = 0 if num_workers == 1 else 1 + (self.switch > 0)
+        copies = 0 if num_workers == 1 else 1 + (self.warmup > 0)
         return Merge(passes=6, kernels=2 + num_tensors, copies=copies)
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
         cost = super().cost(workload, place, batch, model)
-        return replace(cost, notes=(f"after step {self.switch}",)) if self.switch else cost
+        return replace(cost, notes=(f"after step {self.warmup}",)) if self.warmup else cost
 
 
 class _LocalSGD(Averaging):
     def __init__(self, strategy: LocalSGD, ctx: Context, loop: Loop) -> None:
-        if strategy.switch and loop.skip_unused:
+        if strategy.warmup and loop.skip_unused:
             raise StrategyError(
-                f"{strategy} gives parameters that nobody used a gradient of zero in its first {strategy.switch} "
-                "steps.\n  leave out skip_unused, or switch=0"
+                f"{strategy} gives parameters that no rank used a gradient of zero in its first {strategy.warmup} "
+                "steps.\n  leave out skip_unused, or warmup=0"
             )
-        super().__init__(ctx, loop, Every(period=strategy.period, start=strategy.switch))
-        self._switch = strategy.switch
+        super().__init__(ctx, loop, Every(period=strategy.period, start=strategy.warmup))
+        self._switch = strategy.warmup
         self._equal_share = 1 / ctx.num_workers if strategy.weights == "equal" else None
-        self._gradients = FlatSum(ctx, trainable(loop.model)) if strategy.switch else None
+        self._gradients = FlatSum(ctx, trainable(loop.model)) if strategy.warmup else None
 
     def gradients_ready(self) -> None:
         share = self._loop.share() if self._equal_share is None else self._equal_share

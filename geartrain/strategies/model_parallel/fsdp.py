@@ -65,11 +65,11 @@ class FSDP(Strategy):
     Not for models whose forward reads parameters of another block, or that are called by other methods than forward.
 
     Example:
-        >>> str(FSDP(shard=8))
-        'fsdp:shard=8'
+        >>> str(FSDP(dp_shard=8))
+        'fsdp:dp_shard=8'
 
     Source: Zhao and others, 2023, arXiv 2304.11277; Rajbhandari and others, 2019, arXiv 1910.02054 (stage 3); for
-        `offload` Ren and others, 2021, arXiv 2101.06840.
+        `cpu_offload` Ren and others, 2021, arXiv 2101.06840.
     """
 
     name: ClassVar[str] = "fsdp"
@@ -85,60 +85,62 @@ class FSDP(Strategy):
         "it shards the model before training; a loop has its own model, for PyTorch's `fully_shard`"
     )
     searched: ClassVar[Searched] = {
-        "tensor": ("4", "8"),
-        "shard": ("4", "8", "16", "32"),
+        "tp": ("4", "8"),
+        "dp_shard": ("4", "8", "16", "32"),
         "reshard_after_forward": ("true", "false"),
-        "offload": ("true",),
+        "cpu_offload": ("true",),
     }
 
-    shard: int = 0
+    dp_shard: int = 0
     reshard_after_forward: bool = True
     prefetch: Count = 1
-    precision: Precision = "own"
-    tensor: Count = 1
-    accumulate: Count = 1
-    offload: bool = False
+    comm_dtype: Precision = "own"
+    tp: Count = 1
+    num_microbatches: Count = 1
+    cpu_offload: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.shard == 1:
-            raise StrategyError("fsdp: shard=1 shares nothing, and every worker has the whole model; use synchronous")
+        if self.dp_shard == 1:
+            raise StrategyError(
+                "fsdp: dp_shard=1 shares nothing, and every worker has the whole model; use synchronous"
+            )
 
     def roles(self, num_workers: int) -> Roles:
         if num_workers == 1:
             return Roles()
-        if num_workers == self.tensor:
+        if num_workers == self.tp:
             raise StrategyError(
-                f"fsdp: with tensor={self.tensor} each of {num_workers} workers has a part of its own, so nothing is "
+                f"fsdp: with tp={self.tp} each of {num_workers} workers has a part of its own, so nothing is "
                 "left to shard; use tensor_parallel, or more workers"
             )
-        if num_workers % (max(self.shard, 1) * self.tensor):
-            maps = f" and tensor={self.tensor}" if self.tensor > 1 else ""
+        if num_workers % (max(self.dp_shard, 1) * self.tp):
+            maps = f" and tp={self.tp}" if self.tp > 1 else ""
             raise StrategyError(
-                f"fsdp: {num_workers} workers make no whole copies of the model with shard={self.shard}{maps}; "
-                "give a divisor of their number, or shard=0 for all"
+                f"fsdp: {num_workers} workers make no whole copies of the model with dp_shard={self.dp_shard}{maps}; "
+                "give a divisor of their number, or dp_shard=0 for all"
             )
         return Roles()
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        tensor = min(self.tensor, num_workers)
+        tensor = min(self.tp, num_workers)
         return rank // tensor, num_workers // tensor
 
     def _sharding(self, num_workers: int) -> Sharding:
         self.roles(num_workers)
         return Sharding(
-            size=self.shard or num_workers // self.tensor,
+            size=self.dp_shard or num_workers // self.tp,
             reshard=self.reshard_after_forward,
             prefetch=self.prefetch,
-            wire=_WIRES[self.precision],
-            tensor=self.tensor,
-            offload=self.offload,
-            passes=self.accumulate,
+            wire=_WIRES[self.comm_dtype],
+            tensor=self.tp,
+            offload=self.cpu_offload,
+            passes=self.num_microbatches,
         )
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        if ctx.num_workers == 1 and not self.offload:
-            return Single(accumulate=self.accumulate).bind(ctx, task)
+        if ctx.num_workers == 1 and not self.cpu_offload:
+            return Single(num_microbatches=self.num_microbatches).bind(ctx, task)
         # PyTorch's sharding takes a second to load, which predictions do without.
         if ctx.meta:
             from geartrain.distributed.parallel.replay.fsdp import ShardedShapes
@@ -153,19 +155,21 @@ class FSDP(Strategy):
             Equivalence(FSDP(), "equals", Single(), num_workers=1),
             Equivalence(FSDP(), "close", Synchronous()),
             Equivalence(FSDP(reshard_after_forward=False), "equals", FSDP()),
-            Equivalence(FSDP(offload=True), "equals", FSDP()),
-            Equivalence(FSDP(accumulate=2), "close", FSDP()),
+            Equivalence(FSDP(cpu_offload=True), "equals", FSDP()),
+            Equivalence(FSDP(num_microbatches=2), "close", FSDP()),
         )
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        if place.num_workers == 1 and not self.offload:
-            return Single(accumulate=self.accumulate).cost(workload, place, batch, model)
+        if place.num_workers == 1 and not self.cpu_offload:
+            return Single(num_microbatches=self.num_microbatches).cost(workload, place, batch, model)
         return fsdp_cost(workload, place, batch, model, self._sharding(place.num_workers))
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         from geartrain.distributed.parallel.apply.fsdp import cut_anew
 
-        tensor, size = self.tensor, self.shard or num_workers // self.tensor
-        sharing = range(rank % tensor, len(states), tensor)[: self.shard or None]  # had the same parameters among them
+        tensor, size = self.tp, self.dp_shard or num_workers // self.tp
+        sharing = range(rank % tensor, len(states), tensor)[
+            : self.dp_shard or None
+        ]  # had the same parameters among them
         found: dict[str, Any] = cut_anew([states[worker] for worker in sharing], rank // tensor % size, size)
         return found

@@ -39,8 +39,8 @@ class Megatron(Strategy):
     use `tensor_parallel`, `pipeline` or `fsdp`.
 
     Example:
-        >>> str(Megatron(tensor=8))
-        'megatron:tensor=8'
+        >>> str(Megatron(tp=8))
+        'megatron:tp=8'
 
     Source: Narayanan and others, 2021, arXiv 2104.04473; Korthikanti and others, 2022, arXiv 2205.05198.
     """
@@ -55,25 +55,25 @@ class Megatron(Strategy):
     runs: ClassVar[bool] = False
     no_loop: ClassVar[str] = "it stands for the program Megatron-LM, of which steps are predicted and not run here"
 
-    tensor: Count = 1
-    stages: Count = 1
-    micro_batch: Count = 1
+    tp: Count = 1
+    pp: Count = 1
+    microbatch_size: Count = 1
 
     def __post_init__(self) -> None:
         super().__post_init__()
 
     def roles(self, num_workers: int) -> Roles:
-        if num_workers % (self.tensor * self.stages):
+        if num_workers % (self.tp * self.pp):
             raise StrategyError(
-                f"megatron: {num_workers} workers make no whole copies of tensor={self.tensor} x stages={self.stages} "
+                f"megatron: {num_workers} workers make no whole copies of tp={self.tp} x pp={self.pp} "
                 "devices; give numbers whose product divides the workers"
             )
         return Roles()
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         self.roles(num_workers)
-        copies = num_workers // (self.tensor * self.stages)
-        return rank // self.tensor % copies, copies
+        copies = num_workers // (self.tp * self.pp)
+        return rank // self.tp % copies, copies
 
     def bind(self, ctx: Context, task: Task) -> NoReturn:
         raise StrategyError(
@@ -86,20 +86,21 @@ class Megatron(Strategy):
         _check_precision(workload)
         of = decoder(workload)
         self._check_shares(of)
-        copies = place.num_workers // (self.tensor * self.stages)
-        if batch % (copies * self.micro_batch):
+        copies = place.num_workers // (self.tp * self.pp)
+        if batch % (copies * self.microbatch_size):
             raise StrategyError(
-                f"megatron: a global batch of {batch} makes no whole micro-batches of {self.micro_batch} sample(s) on "
-                f"each of {copies} copies; give a multiple of {copies * self.micro_batch}"
+                f"megatron: a global batch of {batch} makes no whole micro-batches of {self.microbatch_size} "
+                f"sample(s) on "
+                f"each of {copies} copies; give a multiple of {copies * self.microbatch_size}"
             )
-        count = batch // (copies * self.micro_batch)
-        return megatron_cost(Layout(Share(of, self.tensor, self.micro_batch), place, model, self.stages, count))
+        count = batch // (copies * self.microbatch_size)
+        return megatron_cost(Layout(Share(of, self.tp, self.microbatch_size), place, model, self.pp, count))
 
     def _check_shares(self, of: Decoder) -> None:
         for extent, parts, what in (
-            (of.keys // of.head, self.tensor, "heads of keys for tensor"),
-            (of.inner, self.tensor, "features between gated maps for tensor"),
-            (of.depth, self.stages, "blocks for stages"),
+            (of.keys // of.head, self.tp, "key/value heads for tp"),
+            (of.inner, self.tp, "intermediate features for tp"),
+            (of.depth, self.pp, "blocks for pp"),
         ):
             if extent % parts:
                 raise StrategyError(f"megatron: {extent} {what}={parts}; give a divisor")

@@ -59,8 +59,8 @@ class Pipeline(Strategy):
     model is cut where one tensor goes from block to block, as between the layers of a transformer.
 
     Example:
-        >>> str(Pipeline(stages=4, schedule="gpipe"))
-        'pipeline:stages=4,schedule=gpipe'
+        >>> str(Pipeline(pp=4, schedule="gpipe"))
+        'pipeline:pp=4,schedule=gpipe'
 
     Source: Huang and others, 2019, arXiv 1811.06965; Narayanan and others, 2021, arXiv 2104.04473; Qi and others, 2023,
     arXiv 2401.10241.
@@ -77,37 +77,43 @@ class Pipeline(Strategy):
     needs: ClassVar[Needs] = Needs(ordered_model=True)
     no_loop: ClassVar[str] = "each worker holds a stage of the model; a loop calls all of it"
     searched: ClassVar[Searched] = {
-        "tensor": ("4", "8"),
-        "shard": ("true", "false"),
-        "stages": ("2", "4", "8", "16"),
-        "micro_batches": ("8", "16", "32", "64"),
+        "tp": ("4", "8"),
+        "fsdp": ("true", "false"),
+        "pp": ("2", "4", "8", "16"),
+        "num_microbatches": ("8", "16", "32", "64"),
         "schedule": ("1f1b", "zero_bubble"),
     }
 
-    stages: int = 0
-    micro_batches: Count = 8
+    pp: int = 0
+    num_microbatches: Count = 8
     schedule: Schedule = "1f1b"
-    chunks: Count = 1
-    cut: str | None = None
-    tensor: Count = 1
-    shard: bool = False
+    virtual_stages: Count = 1
+    blocks_per_stage: str | None = None
+    tp: Count = 1
+    fsdp: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if (self.chunks > 1) != (self.schedule == "interleaved"):
+        if (self.virtual_stages > 1) != (self.schedule == "interleaved"):
             raise StrategyError(
-                f"pipeline: chunks={self.chunks} with schedule={self.schedule}: an interleaved schedule has 2 or more "
+                f"pipeline: virtual_stages={self.virtual_stages} with schedule={self.schedule}: "
+                f"an interleaved schedule has 2 or more "
                 "pieces of the model on each worker, the others have one"
             )
-        if self.cut is not None and not all(size.isdigit() and int(size) for size in self.cut.split("+")):
-            raise StrategyError(f"pipeline: cut={self.cut} is no list of numbers of parts; write it like 5+6+6+5")
+        if self.blocks_per_stage is not None and not all(
+            size.isdigit() and int(size) for size in self.blocks_per_stage.split("+")
+        ):
+            raise StrategyError(
+                f"pipeline: blocks_per_stage={self.blocks_per_stage} is no list of numbers of parts; "
+                f"write it like 5+6+6+5"
+            )
 
     def roles(self, num_workers: int) -> Roles:
-        if num_workers > 1 and num_workers % (max(self.stages, 1) * self.tensor):
-            each = f" with tensor={self.tensor} workers each" if self.tensor > 1 else ""
+        if num_workers > 1 and num_workers % (max(self.pp, 1) * self.tp):
+            each = f" with tp={self.tp} workers each" if self.tp > 1 else ""
             raise StrategyError(
-                f"pipeline: {num_workers} workers make no whole pipelines of stages={self.stages}{each}; "
-                "give a divisor of their number, or stages=0"
+                f"pipeline: {num_workers} workers make no whole pipelines of pp={self.pp}{each}; "
+                "give a divisor of their number, or pp=0"
             )
         return Roles()
 
@@ -130,53 +136,56 @@ class Pipeline(Strategy):
                 f"pipeline cuts a model between its submodules, and {homeless[0]} of {workload.name} is in none of "
                 "them; make it part of one"
             )
-        most = min(workers // self.tensor, parts // self.chunks)
-        fitting = [count for count in range(1, most + 1) if workers % (count * self.tensor) == 0]
-        stages = self.stages or max(fitting, default=0)
+        most = min(workers // self.tp, parts // self.virtual_stages)
+        fitting = [count for count in range(1, most + 1) if workers % (count * self.tp) == 0]
+        stages = self.pp or max(fitting, default=0)
         if stages not in fitting:
             raise StrategyError(
                 f"pipeline: {workload.name} has {parts} part(s) between which one tensor is handed on, too few for "
-                f"{stages or workers} stage(s) of {self.chunks} piece(s); give fewer stages"
+                f"{stages or workers} stage(s) of {self.virtual_stages} piece(s); give fewer stages"
             )
-        cut = self.cut or "+".join(map(str, self._even(workload, place, stages, model)))
-        if sum(map(int, cut.split("+"))) != parts or len(cut.split("+")) != stages * self.chunks:
-            raise StrategyError(f"pipeline: cut={cut} does not make {stages * self.chunks} piece(s) of {parts} part(s)")
-        found = replace(self, stages=stages, cut=cut)
+        cut = self.blocks_per_stage or "+".join(map(str, self._even(workload, place, stages, model)))
+        if sum(map(int, cut.split("+"))) != parts or len(cut.split("+")) != stages * self.virtual_stages:
+            raise StrategyError(
+                f"pipeline: blocks_per_stage={cut} does not make {stages * self.virtual_stages} piece(s) of {parts} "
+                f"part(s)"
+            )
+        found = replace(self, pp=stages, blocks_per_stage=cut)
         samples = cost_terms.shares(place, batch, found.data_shard)
-        return replace(found, micro_batches=micro_batches_for(self.schedule, stages, samples, self.micro_batches))
+        return replace(found, num_microbatches=micro_batches_for(self.schedule, stages, samples, self.num_microbatches))
 
     def _even(self, workload: Workload, place: Placement, stages: int, model: ComputeModel) -> Sequence[int]:
         """Parts of each piece, about the same work in all."""
-        times = step_times(split_workload(cuttable(workload), self.tensor), place.device(0), 1, model)
+        times = step_times(split_workload(cuttable(workload), self.tp), place.device(0), 1, model)
         layers = layers_of_parts(workload)
         work = [sum(times.forward[place] + times.backward[place] for place in part) for part in layers]
-        return even_pieces(work, stages * self.chunks)
+        return even_pieces(work, stages * self.virtual_stages)
 
     def _staging(self) -> Staging:
-        assert self.cut is not None, "it was planned"
-        sizes = tuple(map(int, self.cut.split("+")))
+        assert self.blocks_per_stage is not None, "it was planned"
+        sizes = tuple(map(int, self.blocks_per_stage.split("+")))
         # With fewer micro-batches than stages, 1F1B is all forwards, then all backwards; PyTorch wants it called so.
-        few = self.schedule == "1f1b" and self.micro_batches < self.stages
+        few = self.schedule == "1f1b" and self.num_microbatches < self.pp
         schedule: Schedule = "gpipe" if few else self.schedule
         return Staging(
             sizes=sizes,
-            stages=self.stages,
-            micro_batches=self.micro_batches,
+            stages=self.pp,
+            micro_batches=self.num_microbatches,
             schedule=schedule,
-            tensor=self.tensor,
-            shard=self.shard,
+            tensor=self.tp,
+            shard=self.fsdp,
         )
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        copies = max(1, num_workers // (self.stages * self.tensor or num_workers))
-        return rank // self.tensor % copies, copies
+        copies = max(1, num_workers // (self.pp * self.tp or num_workers))
+        return rank // self.tp % copies, copies
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         if ctx.num_workers == 1:
             return TaskWorker(ctx, task, Single().attach)
-        if self.cut is None:
+        if self.blocks_per_stage is None:
             raise StrategyError(
-                "pipeline is bound without a cut, which needs the model and the batch.\n"
+                "pipeline is bound without blocks_per_stage, which needs the model and the batch.\n"
                 "  bind strategy.planned(task_workload(task), placement, batch), the same on all ranks"
             )
         # Here, as they take as long to load as PyTorch itself.
@@ -188,8 +197,8 @@ class Pipeline(Strategy):
     def equivalences(self) -> Sequence[Equivalence]:
         return (
             Equivalence(Pipeline(), "equals", Single(), num_workers=1),
-            Equivalence(Pipeline(stages=2), "close", Synchronous(), num_workers=2, tolerance=1e-5),
-            Equivalence(Pipeline(stages=2, shard=True), "close", Pipeline(stages=2), num_workers=4, tolerance=1e-6),
+            Equivalence(Pipeline(pp=2), "close", Synchronous(), num_workers=2, tolerance=1e-5),
+            Equivalence(Pipeline(pp=2, fsdp=True), "close", Pipeline(pp=2), num_workers=4, tolerance=1e-6),
         )
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:

@@ -54,8 +54,8 @@ class TensorParallel(Strategy):
     Use it within a node, for a model whose single blocks are too large or too slow for one device. Not over slow wires.
 
     Example:
-        >>> str(TensorParallel(size=8, sequence=True))
-        'tensor_parallel:size=8,sequence=true'
+        >>> str(TensorParallel(tp=8, sequence_parallel=True))
+        'tensor_parallel:tp=8,sequence_parallel=true'
 
     Source: Shoeybi and others, 2019, arXiv 1909.08053; for `sequence` Korthikanti and others, 2022, arXiv 2205.05198,
     section 4.2.2; runs on PyTorch's `parallelize_module`.
@@ -71,28 +71,28 @@ class TensorParallel(Strategy):
     )
     on_resize: ClassVar[OnResize] = "equal"
     no_loop: ClassVar[str] = "it splits the model, and gives the workers of a group the same samples; a loop has both"
-    searched: ClassVar[Searched] = {"size": ("2", "4", "8"), "sequence": ("false",)}
+    searched: ClassVar[Searched] = {"tp": ("2", "4", "8"), "sequence_parallel": ("false",)}
 
-    size: int = 0
-    sequence: bool = False
-    accumulate: Count = 1
+    tp: int = 0
+    sequence_parallel: bool = False
+    num_microbatches: Count = 1
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.size == 1:
-            raise StrategyError("tensor_parallel: size=1 splits nothing; use synchronous")
+        if self.tp == 1:
+            raise StrategyError("tensor_parallel: tp=1 splits nothing; use synchronous")
 
     def roles(self, num_workers: int) -> Roles:
-        if num_workers > 1 and self.size and num_workers % self.size:
+        if num_workers > 1 and self.tp and num_workers % self.tp:
             raise StrategyError(
-                f"tensor_parallel: {num_workers} workers make no whole groups of size={self.size}; "
-                "give a divisor of their number, or size=0 for all"
+                f"tensor_parallel: {num_workers} workers make no whole groups of tp={self.tp}; "
+                "give a divisor of their number, or tp=0 for all"
             )
         return Roles()
 
     def _size(self, num_workers: int) -> int:
         self.roles(num_workers)
-        return min(self.size or num_workers, num_workers)
+        return min(self.tp or num_workers, num_workers)
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         size = self._size(num_workers)
@@ -100,40 +100,40 @@ class TensorParallel(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         if ctx.num_workers == 1:
-            return Single(accumulate=self.accumulate).bind(ctx, task)
+            return Single(num_microbatches=self.num_microbatches).bind(ctx, task)
         # PyTorch's tensor parallelism takes a second to load, which predictions do without.
         if ctx.meta:
             from geartrain.distributed.parallel.replay.tensor import SplitShapes
 
-            return SplitShapes(ctx, task, self._size(ctx.num_workers), self.sequence, self.accumulate)
+            return SplitShapes(ctx, task, self._size(ctx.num_workers), self.sequence_parallel, self.num_microbatches)
         from geartrain.distributed.parallel.apply.tensor import SplitWorker
 
-        return SplitWorker(ctx, task, self._size(ctx.num_workers), self.sequence, self.accumulate)
+        return SplitWorker(ctx, task, self._size(ctx.num_workers), self.sequence_parallel, self.num_microbatches)
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (
             Equivalence(TensorParallel(), "equals", Single(), num_workers=1),
             Equivalence(TensorParallel(), "close", Synchronous()),
-            Equivalence(TensorParallel(accumulate=2), "close", TensorParallel()),
+            Equivalence(TensorParallel(num_microbatches=2), "close", TensorParallel()),
         )
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
         workers = place.num_workers
         if workers == 1:
-            return Single(accumulate=self.accumulate).cost(workload, place, batch, model)
+            return Single(num_microbatches=self.num_microbatches).cost(workload, place, batch, model)
         size = self._size(workers)
-        mine, copies = split_workload(workload, size, self.sequence), workers // size
-        groups = cost_terms.in_passes(place, batch, self.accumulate, self.data_shard)
+        mine, copies = split_workload(workload, size, self.sequence_parallel), workers // size
+        groups = cost_terms.in_passes(place, batch, self.num_microbatches, self.data_shard)
         passes = [(times, [samples for samples in shares for _ in range(size)]) for times, shares in groups]
         compute = cost_terms.slowest(mine, place, batch, model, buckets=False, dealt=passes[-1][1])
         earlier = cost_terms.earlier_passes(mine, place, passes, model)
         sums = [
             group_sum(place, workload, size, one.numel, shares, kind=one.kind)
             for times, shares in groups
-            for one in exchanges(workload, size, self.sequence) * times
+            for one in exchanges(workload, size, self.sequence_parallel) * times
         ]
         moved = list[float]()  # by copies into what is sent, and out of it
-        if self.sequence:
+        if self.sequence_parallel:
             element = sent_size(workload)
             halves = [one.numel for one in exchanges(workload, size, True) if one.kind != "all_reduce"]
             moved += [2.0 * times * max(shares) * numel * element for times, shares in groups for numel in halves]
@@ -154,7 +154,7 @@ class TensorParallel(Strategy):
             exposed_communication=sum(seconds for seconds, _ in sums),
             sent=summed((sent for _, sent in sums), place.num_ranks),
             memory=cost_terms.worker_memory(
-                mine, max(groups[0][1]), gradients="kept" if self.accumulate > 1 else "fresh"
+                mine, max(groups[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
             ),
-            notes=(f"{splits_note(workload, size, self.sequence)}; {copies} group(s)",),
+            notes=(f"{splits_note(workload, size, self.sequence_parallel)}; {copies} group(s)",),
         )

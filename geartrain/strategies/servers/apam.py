@@ -60,8 +60,8 @@ class APAM(AsynchronousServer):
     more.
 
     Example:
-        >>> str(APAM(rate=1e-4, rule="adam"))
-        'apam:rule=adam,rate=0.0001'
+        >>> str(APAM(lr=1e-4, rule="adam"))
+        'apam:rule=adam,lr=0.0001'
     """
 
     name = "apam"
@@ -69,8 +69,8 @@ class APAM(AsynchronousServer):
     plain_alone = False
 
     rule: Literal["amsgrad", "adam", "momentum", "sgd"] = "amsgrad"
-    rate: Positive = 1e-3
-    step: Literal["constant", "inverse_root"] = "constant"
+    lr: Positive = 1e-3
+    lr_schedule: Literal["constant", "inverse_root"] = "constant"
     bias_correction: bool = True
     beta1: Momentum = 0.9
     beta2: Momentum = 0.999
@@ -135,7 +135,7 @@ class AdaptiveUpdate(Stateful):
 
     def _alpha(self) -> float:
         s, k = self._strategy, self._k
-        alpha = s.rate / math.sqrt(k) if s.step == "inverse_root" else s.rate
+        alpha = s.lr / math.sqrt(k) if s.lr_schedule == "inverse_root" else s.lr
         if not s.bias_correction or s.rule == "sgd":
             return alpha
         second = 1.0 if s.rule == "momentum" else math.sqrt(1 - s.beta2**k)

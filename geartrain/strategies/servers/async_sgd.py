@@ -55,26 +55,28 @@ class AsyncSGD(AsynchronousServer):
     workers; with a fast network and equal workers, `synchronous` is better.
 
     Example:
-        >>> str(AsyncSGD(gather=2, max_staleness=4, step="per_update"))
-        'async_sgd:gather=2,max_staleness=4,step=per_update'
+        >>> str(AsyncSGD(grads_per_update=2, max_staleness=4, lr_schedule="per_update"))
+        'async_sgd:grads_per_update=2,max_staleness=4,lr_schedule=per_update'
     """
 
     name = "async_sgd"
     paper = papers.GEN_ASYNC
 
-    gather: Count | None = 1
+    grads_per_update: Count | None = 1
     max_staleness: int | None = None
-    late: Late = "drop"
-    step: Literal["constant", "static", "decaying", "per_update"] = "static"
+    on_stale: Late = "drop"
+    lr_schedule: Literal["constant", "static", "decaying", "per_update"] = "static"
     kappa: float = 1.0
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.late == "block" and self.max_staleness is None:
-            raise StrategyError("async_sgd: late=block keeps a bound, and there is none; give max_staleness")
+        if self.on_stale == "block" and self.max_staleness is None:
+            raise StrategyError("async_sgd: on_stale=block keeps a bound, and there is none; give max_staleness")
 
     def serving(self, num_workers: int) -> Serving:
-        serving = Serving(gather=self.gather or num_workers, max_staleness=self.max_staleness, late=self.late)
+        serving = Serving(
+            gather=self.grads_per_update or num_workers, max_staleness=self.max_staleness, late=self.on_stale
+        )
         return serving.check(self, num_workers)
 
     def update(self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int) -> ServerUpdate:
@@ -83,13 +85,18 @@ class AsyncSGD(AsynchronousServer):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(AsyncSGD(gather=None), "equals", Synchronous()),
-            Equivalence(AsyncSGD(gather=2, max_staleness=0, step="per_update"), "equals", Synchronous(), num_workers=2),
+            Equivalence(AsyncSGD(grads_per_update=None), "equals", Synchronous()),
+            Equivalence(
+                AsyncSGD(grads_per_update=2, max_staleness=0, lr_schedule="per_update"),
+                "equals",
+                Synchronous(),
+                num_workers=2,
+            ),
         )
 
     @property
     def cycle(self) -> int:
-        return self.gather or 1  # steps in which updates of `gather` gradients use those of all workers up
+        return self.grads_per_update or 1  # steps in which updates of `gather` gradients use those of all workers up
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
         numel, tensors = workload.num_parameters, len(workload.parameters)
@@ -113,9 +120,9 @@ class _TaskUpdate(Stateful):
 
     def _factor(self, oldest: int) -> float:
         """alpha_t / alpha_0."""
-        if self._strategy.step == "constant":
+        if self._strategy.lr_schedule == "constant":
             return 1.0
-        if self._strategy.step == "per_update":
+        if self._strategy.lr_schedule == "per_update":
             return 1 / max(1, oldest)
         static = 1 / (1 + self._strategy.kappa * self._longest)
-        return static / self._updates if self._strategy.step == "decaying" else static
+        return static / self._updates if self._strategy.lr_schedule == "decaying" else static

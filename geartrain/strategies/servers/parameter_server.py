@@ -53,30 +53,30 @@ class ParameterServer(SynchronousServers):
     paper = papers.PS_P2P_RING
     searched = {
         "servers": (),
-        "placement": ("own", "colocated"),
-        "part_size": ("none", "4MiB"),
+        "placement": ("dedicated", "colocated"),
+        "chunk_size": ("none", "4MiB"),
         "overlap": ("false", "true"),
-        "shard": ("even", "tensors"),
+        "partition": ("even", "tensors"),
     }
 
     servers: Ranks = 1
-    placement: Literal["own", "colocated"] = "own"
-    shard: Literal["even", "tensors"] = "even"
-    part_size: Size | None = None
+    placement: Literal["dedicated", "colocated"] = "dedicated"
+    partition: Literal["even", "tensors"] = "even"
+    chunk_size: Size | None = None
     overlap: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.part_size is not None and self.shard == "tensors":
-            raise StrategyError("parameter_server: part_size cuts through tensors, which needs shard=even")
+        if self.chunk_size is not None and self.partition == "tensors":
+            raise StrategyError("parameter_server: chunk_size cuts through tensors, which needs partition=even")
 
     def roles(self, num_workers: int) -> Roles:
-        if self.placement == "own":
+        if self.placement == "dedicated":
             return Roles((ServicePlace("server"),) * self.servers)
         if self.servers > num_workers:
             raise StrategyError(
                 f"{self.servers} colocated servers need as many workers to live beside; there are {num_workers}.\n"
-                f"  use servers={num_workers}, or placement=own"
+                f"  use servers={num_workers}, or placement=dedicated"
             )
         return Roles(tuple(ServicePlace("server", "colocated", beside=worker) for worker in range(self.servers)))
 
@@ -84,11 +84,11 @@ class ParameterServer(SynchronousServers):
         return (
             Equivalence(ParameterServer(), "equals", Synchronous()),
             Equivalence(ParameterServer(servers=2), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, shard="tensors"), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, shard="tensors", overlap=True), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, part_size=64), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, part_size=64, overlap=True), "equals", Synchronous()),
+            Equivalence(ParameterServer(servers=2, partition="tensors"), "equals", Synchronous()),
+            Equivalence(ParameterServer(servers=2, partition="tensors", overlap=True), "equals", Synchronous()),
+            Equivalence(ParameterServer(servers=2, chunk_size=64), "equals", Synchronous()),
+            Equivalence(ParameterServer(servers=2, chunk_size=64, overlap=True), "equals", Synchronous()),
         )
 
     def cut(self, numels: Sequence[int], element: int) -> Parts:
-        return Parts.cut(numels, element, self.servers, self.shard, self.part_size, self.overlap)
+        return Parts.cut(numels, element, self.servers, self.partition, self.chunk_size, self.overlap)

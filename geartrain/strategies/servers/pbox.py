@@ -47,29 +47,29 @@ class PBox(SynchronousServers):
     (SGD, Adam, ...).
 
     Example:
-        >>> str(PBox(racks=2, cards=4))
-        'pbox:racks=2,cards=4'
+        >>> str(PBox(racks=2, nics=4))
+        'pbox:racks=2,nics=4'
     """
 
     name = "pbox"
     paper = papers.PBOX
-    searched = {"placement": ("own", "colocated"), "racks": ("2", "4"), "cards": ("4",)}
+    searched = {"placement": ("dedicated", "colocated"), "racks": ("2", "4"), "nics": ("4",)}
 
     racks: Ranks = 1
-    cards: Ranks = 1
-    placement: Literal["own", "colocated"] = "own"
+    nics: Ranks = 1
+    placement: Literal["dedicated", "colocated"] = "dedicated"
     chunk_size: Size | None = 4 * 2**20
     overlap: bool = True
 
     def roles(self, num_workers: int) -> Roles:
-        least = self.racks * (self.cards if self.placement == "colocated" else 1)
+        least = self.racks * (self.nics if self.placement == "colocated" else 1)
         if num_workers < least:
             raise StrategyError(
                 f"{self} needs {least} workers, so that each rack has its own; there are {num_workers}.\n"
-                "  use fewer racks or cards"
+                "  use fewer racks or nics"
             )
-        servers = [(rack, card) for rack in range(self.racks) for card in range(self.cards)]
-        if self.placement == "own":
+        servers = [(rack, card) for rack in range(self.racks) for card in range(self.nics)]
+        if self.placement == "dedicated":
             return Roles(tuple(ServicePlace("server", rack=rack) for rack, _ in servers))
         first = [rack_workers(rack, self.racks, num_workers).start for rack in range(self.racks)]
         return Roles(tuple(ServicePlace("server", "colocated", first[rack] + card) for rack, card in servers))
@@ -77,11 +77,11 @@ class PBox(SynchronousServers):
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
             Equivalence(PBox(), "equals", Synchronous()),
-            Equivalence(PBox(cards=3, chunk_size=64), "equals", ParameterServer()),
+            Equivalence(PBox(nics=3, chunk_size=64), "equals", ParameterServer()),
             Equivalence(PBox(racks=2, chunk_size=64), "equals", PBox(), num_workers=4),
-            Equivalence(PBox(racks=2, cards=2, chunk_size=64), "equals", Synchronous(), num_workers=2),
+            Equivalence(PBox(racks=2, nics=2, chunk_size=64), "equals", Synchronous(), num_workers=2),
         )
 
     def cut(self, numels: Sequence[int], element: int) -> Parts:
-        servers = self.racks * self.cards
+        servers = self.racks * self.nics
         return Parts.cut(numels, element, servers, "even", self.chunk_size, self.overlap, self.racks)

@@ -29,7 +29,7 @@ def attach(
     optimizer: Optimizer,
     ctx: Context,
     *,
-    accumulate: int = 1,
+    num_microbatches: int = 1,
     batch_weight: Callable[[], float] | None = None,
     skip_unused: bool = False,
     last_backward: Callable[[], bool] | None = None,
@@ -85,7 +85,7 @@ def attach(
     def block() -> Iterator[Optimizer]:
         share = BatchWeights(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
         given = behind_facade(optimizer)  # of a block before this one
-        loop = Loop(model, stepping(given), accumulate, share, skip_unused, last=last_backward)
+        loop = Loop(model, stepping(given), num_microbatches, share, skip_unused, last=last_backward)
         check_fits(strategy, loop, ctx)
         check_same(str(strategy), loop, ctx)
         share_first(loop, ctx)

@@ -21,11 +21,11 @@ def check_fits(strategy: Strategy, loop: Loop, ctx: Context) -> None:
     if not strategy.needs.attachable:
         raise StrategyError(_refusal(strategy, ctx.num_workers))
     if loop.accumulate < 1:
-        raise StrategyError(f"accumulate={loop.accumulate}: a step takes at least 1 backward")
-    if (passes := getattr(strategy, "accumulate", 1)) not in (1, loop.accumulate):
+        raise StrategyError(f"num_microbatches={loop.accumulate}: a step takes at least 1 backward")
+    if (passes := getattr(strategy, "num_microbatches", 1)) not in (1, loop.accumulate):
         raise StrategyError(
             f"{strategy} takes {passes} passes a step, and the loop {loop.accumulate}; "
-            "leave `accumulate` to attach(accumulate=...)"
+            "leave `num_microbatches` to attach(num_microbatches=...)"
         )
     refuse_other_exchange(model)
     refuse_communicating(optimizer)

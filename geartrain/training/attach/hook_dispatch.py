@@ -218,7 +218,7 @@ class LoopPoints:
         if not self._handles:
             raise self._error(
                 "the block of attach has ended, and this optimizer with it: its steps were the strategy's.\n"
-                "  go on inside the block, or, for this worker alone, with the optimizer that was given to attach"
+                "  continue inside the block, or, for this worker alone, with the optimizer that was given to attach"
             )
         loss = None
         if closure is not None:

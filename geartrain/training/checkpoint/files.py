@@ -66,13 +66,13 @@ class Saved:
         if different:
             raise ConfigurationError(
                 f"the checkpoint {str(self.path)!r} is of another run: {'; '.join(different)}.\n"
-                "  go on with the options that it was made with, or start a new one in another folder"
+                "  continue with the options that it was made with, or start a new one in another folder"
             )
         if num_workers != self.num_workers and strategy.on_resize == "refused":
             raise ConfigurationError(
                 f"the checkpoint {str(self.path)!r} was saved by {self.num_workers} worker(s), and {strategy.name} "
-                f"cannot go on from it with {num_workers}: its state belongs to each worker.\n"
-                f"  go on with {self.num_workers}"
+                f"cannot resume from it with {num_workers}: its state belongs to each worker.\n"
+                f"  continue with {self.num_workers}"
             )
         if num_services != self.num_services:
             raise ConfigurationError(
@@ -86,7 +86,7 @@ class Saved:
             if name.startswith(start) and checksum_of(self.path / name) != checksum:
                 raise ConfigurationError(
                     f"the checkpoint {str(self.path)!r} is damaged: {name} is not as it was written\n"
-                    "  go on from the one before it"
+                    "  resume from the one before it"
                 )
 
 

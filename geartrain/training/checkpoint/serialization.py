@@ -81,7 +81,7 @@ def read_state(folder: Path) -> Any:
     except (Exception, CheckpointException) as error:  # what a damaged one leads to is anybody's guess
         reason = _cause(error) if isinstance(error, CheckpointException) else error
         raise ConfigurationError(
-            f"the state in {str(folder)!r} cannot be read: {reason}\n  go on from another checkpoint of the run"
+            f"the state in {str(folder)!r} cannot be read: {reason}\n  resume from another checkpoint of the run"
         ) from error
 
 

@@ -36,7 +36,7 @@ def check_same(strategy: str, loop: Loop, ctx: Context) -> None:
             *(f"{name} {tuple(p.shape)} {p.dtype} {p.requires_grad}" for name, p in loop.model.named_parameters()),
             *(f"{name} {tuple(b.shape)} {b.dtype}" for name, b in loop.model.named_buffers()),
         ],
-        "optimizer, its settings or how far it has trained": _optimizer_lines(loop),
+        "optimizer, its options or how far it has trained": _optimizer_lines(loop),
     }
     digests = [hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest() for lines in parts.values()]
     numbers = [int.from_bytes(digest, "little", signed=True) for digest in digests]
@@ -49,7 +49,8 @@ def check_same(strategy: str, loop: Loop, ctx: Context) -> None:
         raise StrategyError(
             f"worker(s) {', '.join(map(str, others))} attach something different from worker 0; what differs: "
             f"{'; '.join(what for what, other in zip(parts, differs, strict=True) if other)}.\n"
-            f"  here, on worker {ctx.rank}: {strategy}, accumulate={loop.accumulate}, {type(loop.optimizer).__name__}, "
+            f"  here, on worker {ctx.rank}: {strategy}, num_microbatches={loop.accumulate}, "
+            f"{type(loop.optimizer).__name__}, "
             f"{sum(tensor.numel() for tensor in _tensors(loop.model)):,} elements"
         )
 

@@ -87,7 +87,7 @@ class Kind:
         elif self.choices:
             text = " or ".join(str(choice) for choice in self.choices)
         else:
-            words = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
+            words = {bool: "true or false", int: "an integer", float: "a number", str: "a string"}
             text = words.get(self.type, f"a value of type {self.type}")
         return f"{text}, or none" if self.optional else text
 

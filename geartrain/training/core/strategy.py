@@ -227,7 +227,7 @@ class Strategy(ABC):
             batch: samples of all workers together.
             model: prices what devices compute.
         """
-        raise StrategyError(f"{self.name} has no closed form; `geartrain predict` simulates it")
+        raise StrategyError(f"{self.name} has no analytical model; `geartrain predict` simulates it")
 
     def equivalences(self) -> Sequence[Equivalence]:
         return ()
@@ -241,7 +241,7 @@ class Strategy(ABC):
             states: the workers' `state_dict`s, in rank order; each is read from its file when it is looked at.
         """
         if self.on_resize == "refused":
-            raise StrategyError(f"{self.name} cannot go on with {num_workers} workers from a state of {len(states)}")
+            raise StrategyError(f"{self.name} cannot continue with {num_workers} workers from a state of {len(states)}")
         return states[0 if self.on_resize == "equal" else rank % len(states)]
 
 

@@ -32,7 +32,7 @@ def split_list(text: str) -> list[str]:
         if "=" not in piece or ":" in piece.partition("=")[0]:
             items.append(piece)
         elif not items:
-            raise StrategyError(f"{text!r} begins with a setting; put the name of a strategy before {piece!r}")
+            raise StrategyError(f"{text!r} begins with an option; put the name of a strategy before {piece!r}")
         else:
             items[-1] += ("," if ":" in items[-1] else ":") + piece
     return items

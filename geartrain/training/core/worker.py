@@ -67,7 +67,7 @@ class Batches(Protocol):
         """From now on give each share of a global batch so many samples, in place of equally many."""
         raise TaskError(
             "the batches of this task can only be dealt in equal shares.\n"
-            "  leave out --shares (and `shares` of the cluster file), or give them a method deal(shares)"
+            "  leave out --batch-split (and `batch_split` of the cluster file), or give them a method deal(shares)"
         )
 
     def state_dict(self) -> dict[str, Any]: ...

@@ -30,21 +30,21 @@ def star(ups, downs, latencies, spread=0.0):
 def test_noise_makes_no_wires_of_their_own():
     fit = fit_pairs(star([1e9] * 5, [1e9] * 5, [1e-4] * 5, spread=0.04), 5, REAL, same)
     assert fit.topology.kind == "star" and fit.wires == () and fit.any_number
-    assert fit.topology.wire.rate == pytest.approx(1e9, rel=0.04)
+    assert fit.topology.link.bandwidth == pytest.approx(1e9, rel=0.04)
 
 
 def test_a_slow_wire_is_found_in_noise():
     fit = fit_pairs(star([1e9, 1e9, 2e8, 1e9], [1e9, 1e9, 2e8, 1e9], [1e-4] * 4, spread=0.04), 4, REAL, same)
     (override,) = fit.wires
     assert (override.node, override.direction) == (2, "both")
-    assert override.rate == pytest.approx(2e8, rel=0.04) and not fit.any_number
+    assert override.bandwidth == pytest.approx(2e8, rel=0.04) and not fit.any_number
 
 
 def test_one_slow_pair_is_no_star():
     pairs = star([1e9] * 4, [1e9] * 4, [1e-4] * 4)
     pairs[1, 2] = Way(1e-4, 5e8)
     fit = fit_pairs(pairs, 4, REAL, same)
-    assert fit.topology.kind == "matrix" and fit.topology.rate[1][2] == 5e8
+    assert fit.topology.kind == "matrix" and fit.topology.bandwidth[1][2] == 5e8
     assert fit_pairs({pair: way for pair, way in pairs.items() if pair != (0, 3)}, 4, REAL, same) is None
 
 
@@ -59,7 +59,7 @@ def test_machines_need_as_many_ranks_each():
     for nodes in ((0, 0, 0, 1), (0, 1, 0, 1), (0, 0, 0, 0), (0, 1, 2, 3)):
         assert fit_machines(pairs, nodes, REAL, same, lambda: True) is None
     fit = fit_machines(pairs, (0, 0, 1, 1), REAL, same, lambda: False)
-    assert (fit.topology.wire_per, fit.devices_per_node) == ("device", 2)
+    assert (fit.topology.link_per, fit.devices_per_node) == ("device", 2)
 
 
 def test_tolerance_follows_the_spread_within_bounds():

@@ -40,16 +40,16 @@ def measured(engine, given, ranks, effort=FEW):
 def test_two_processes():
     found = measured(RealEngine(device="cpu"), local_cluster(), 2)
     place = Placement(found.cluster, 2)
-    assert 1e-6 < place.route(0, 1).latency < 0.1 and 1e7 < place.rate(0, 1) < 1e12
+    assert 1e-6 < place.route(0, 1).latency < 0.1 and 1e7 < place.bandwidth(0, 1) < 1e12
     flops = found.cluster.nodes[0].device.flops
     assert set(flops) == {"fp64", "fp32", "bf16", "fp16"} and all(1e7 < rate < 1e14 for rate in flops.values())
-    assert 1e8 < found.cluster.measured.reduction_rate < 1e12
+    assert 1e8 < found.cluster.measured.reduction_bandwidth < 1e12
     assert found.cluster.measured.tiny_all_reduce > 0 and len(found.predictions) == 7
     sharing, curve = found.cluster.measured.sharing_of(2), found.cluster.measured.curve_of("all_reduce", 2)
-    assert 1 <= sharing.slowdown < 20 and 0 <= sharing.steals < 20 and 1e-6 <= curve.seconds(4096) < 1
+    assert 1 <= sharing.slowdown < 20 and 0 <= sharing.overlap_slowdown < 20 and 1e-6 <= curve.seconds(4096) < 1
     assert found.cluster.collectives == local_cluster().collectives
     assert [key for key, _ in constants(found.cluster) if origin_of(key, found.cluster.origins) is None] == []
-    assert "not a network" in found.notes[0] and "engine real" in found.cluster.origins["topology.wire.rate"]
+    assert "not a network" in found.notes[0] and "engine real" in found.cluster.origins["topology.link.bandwidth"]
 
 
 @pytest.mark.slow
@@ -82,8 +82,8 @@ def test_as_ranks_of_a_launcher(tmp_path):
 
 @pytest.mark.emu
 def test_emulated_wires_have_the_goodput_of_their_rates():
-    wire, slow = Wire(rate="200 Mbit/s", latency="0 s", mtu="1500 B"), "100 Mbit/s"
-    given = cluster(Star(wire=wire), 3, overrides=Overrides(wires=(WireOverride(node=2, rate=slow),)))
+    wire, slow = Wire(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B"), "100 Mbit/s"
+    given = cluster(Star(link=wire), 3, overrides=Overrides(links=(WireOverride(node=2, bandwidth=slow),)))
     before, engine = Placement(given, 3), EmulatedEngine()
     effort = replace(FEW, seconds=0.1)
     try:
@@ -102,4 +102,4 @@ def test_emulated_wires_have_the_goodput_of_their_rates():
 
 
 def deviations(rates, place):
-    return [abs(rate / place.rate(*pair) - 1) for pair, rate in rates.items()]
+    return [abs(rate / place.bandwidth(*pair) - 1) for pair, rate in rates.items()]

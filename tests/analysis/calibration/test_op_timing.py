@@ -28,7 +28,7 @@ def test_prices_of_a_step_add_up_to_the_step():
     entries = _entries(times, whole=7.0, repeats=2)
     assert [entry.seconds for entry in entries.values()] == [2.0, 5.0]
     model = Measured(Table("here", "today", 1, "by hand", entries))
-    device = Device(name="any", flops={"fp32": 1.0}, memory=1, memory_rate=1.0, source="chosen")
+    device = Device(name="any", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0, source="chosen")
     assert sum(model.seconds(work, device) for work in works) == 7.0
 
 

@@ -33,11 +33,11 @@ DEVICE = Device(
     name="device",
     flops={"fp32": 1.5e12, "fp16": 9e12},
     memory=1 << 33,
-    memory_rate=2e11,
+    memory_bandwidth=2e11,
     launch_overhead=5e-6,
     source="chosen",
 )
-WIRE = Wire(rate="1 Gbit/s", latency="40 us", mtu="1500 B")
+WIRE = Wire(bandwidth="1 Gbit/s", latency="40 us", mtu="1500 B")
 RATES = ((None, 1e9, 2e9), (3e8, None, 4e8), (5e7, 6e7, None))
 LATENCIES = ((None, 1e-3, 2e-3), (1e-3, None, 5e-5), (2e-3, 5e-5, None))
 
@@ -53,44 +53,44 @@ def calibrated(given, ranks, sizes=(1 << 12, 1 << 20)):
 
 
 def wires(*overrides):
-    return Overrides(wires=tuple(WireOverride(**override) for override in overrides))
+    return Overrides(links=tuple(WireOverride(**override) for override in overrides))
 
 
 CLUSTERS = {
-    "star": (cluster(Star(wire=WIRE)), 4, "star"),
-    "two of a star": (cluster(Star(wire=WIRE)), 2, "star"),
-    "slow wire": (cluster(Star(wire=WIRE), overrides=wires({"node": 2, "rate": 1e7})), 4, "star"),
+    "star": (cluster(Star(link=WIRE)), 4, "star"),
+    "two of a star": (cluster(Star(link=WIRE)), 2, "star"),
+    "slow link": (cluster(Star(link=WIRE), overrides=wires({"node": 2, "bandwidth": 1e7})), 4, "star"),
     "slow one way": (
-        cluster(Star(wire=WIRE), overrides=wires({"node": 1, "direction": "up", "rate": 1e7})),
+        cluster(Star(link=WIRE), overrides=wires({"node": 1, "direction": "up", "bandwidth": 1e7})),
         4,
         "star",
     ),
-    "far away": (cluster(Star(wire=WIRE), overrides=wires({"node": 3, "latency": 9e-3})), 4, "star"),
+    "far away": (cluster(Star(link=WIRE), overrides=wires({"node": 3, "latency": 9e-3})), 4, "star"),
     "slow and far": (
         cluster(
-            Star(wire=WIRE),
-            overrides=wires({"node": 0, "direction": "down", "rate": 2e7}, {"node": 0, "latency": 1e-3}),
+            Star(link=WIRE),
+            overrides=wires({"node": 0, "direction": "down", "bandwidth": 2e7}, {"node": 0, "latency": 1e-3}),
         ),
         4,
         "star",
     ),
-    "shared wire": (cluster(Star(wire=WIRE, inner=Wire(rate=1e10, latency=3e-6)), 2, 2), 4, "star"),
-    "wire each": (
-        cluster(Star(wire=WIRE, wire_per="device", inner=Wire(rate=1e10, latency=3e-6)), 2, 2),
+    "shared link": (cluster(Star(link=WIRE, intra_node=Wire(bandwidth=1e10, latency=3e-6)), 2, 2), 4, "star"),
+    "link each": (
+        cluster(Star(link=WIRE, link_per="device", intra_node=Wire(bandwidth=1e10, latency=3e-6)), 2, 2),
         4,
         "star",
     ),
     "two levels": (
-        cluster(TwoLevel(wire=WIRE, nodes_per_switch=2, oversubscription=4, core_latency=7e-6)),
+        cluster(TwoLevel(link=WIRE, nodes_per_switch=2, oversubscription=4, core_latency=7e-6)),
         4,
         "matrix",
     ),
-    "matrix": (cluster(Matrix(rate=RATES, latency=LATENCIES), 3), 3, "matrix"),
+    "matrix": (cluster(Matrix(bandwidth=RATES, latency=LATENCIES), 3), 3, "matrix"),
     "one pair": (
         cluster(
-            Matrix(rate=RATES, latency=LATENCIES),
+            Matrix(bandwidth=RATES, latency=LATENCIES),
             3,
-            overrides=Overrides(pairs=(PairOverride(pair=(0, 1), both_ways=False, rate=7e6),)),
+            overrides=Overrides(pairs=(PairOverride(pair=(0, 1), bidirectional=False, bandwidth=7e6),)),
         ),
         3,
         "matrix",
@@ -106,13 +106,13 @@ def test_constants_come_back(name):
     before, after = Placement(given, ranks), Placement(found, ranks)
     for a in range(ranks):
         assert after.device(a).flops == pytest.approx(dict(DEVICE.flops), rel=1e-6)
-        assert after.device(a).memory_rate == pytest.approx(DEVICE.memory_rate, rel=1e-6)
+        assert after.device(a).memory_bandwidth == pytest.approx(DEVICE.memory_bandwidth, rel=1e-6)
         assert after.device(a).launch_overhead == pytest.approx(DEVICE.launch_overhead, rel=1e-6)
         for b in range(ranks):
             assert after.rate(a, b) == pytest.approx(before.rate(a, b), rel=1e-6)
             assert after.route(a, b).latency == pytest.approx(before.route(a, b).latency, rel=1e-6)
-    assert found.measured.reduction_rate == pytest.approx(
-        1 / (3 / DEVICE.memory_rate), rel=0.02
+    assert found.measured.reduction_bandwidth == pytest.approx(
+        1 / (3 / DEVICE.memory_bandwidth), rel=0.02
     )  # two reads and a write; and a launch, 0.5 %
 
 
@@ -145,47 +145,47 @@ def test_what_pairs_cannot_show_collectives_do():
 
 
 def test_latencies_of_both_ways_are_not_told_apart():
-    given = cluster(Matrix(rate=((None, 1e9), (1e9, None)), latency=((None, 1e-3), (3e-3, None))), 2)
+    given = cluster(Matrix(bandwidth=((None, 1e9), (1e9, None)), latency=((None, 1e-3), (3e-3, None))), 2)
     found = calibrated(given, 2).cluster
     assert Placement(found, 2).route(0, 1).latency == pytest.approx(2e-3, rel=1e-6)
     assert Placement(found, 2).route(1, 0).latency == pytest.approx(2e-3, rel=1e-6)
-    assert "both ways alike" in found.origins["topology.wire.latency"]
+    assert "both ways alike" in found.origins["topology.link.latency"]
 
 
 def test_pairs_of_many_ranks_are_sampled_and_said_so():
-    found = calibrated(cluster(Star(wire=WIRE), 12), 12, sizes=(48,)).cluster
+    found = calibrated(cluster(Star(link=WIRE), 12), 12, sizes=(48,)).cluster
     assert found.topology.kind == "star" and len(found.measured.pairs) == 36
-    assert "36 of 132 ordered pairs" in found.origins["topology.wire.rate"]
+    assert "36 of 132 ordered pairs" in found.origins["topology.link.bandwidth"]
 
 
 def test_all_pairs_are_measured_where_samples_are_no_star():
-    given = cluster(TwoLevel(wire=WIRE, nodes_per_switch=5, core_latency=1e-3), 10)
+    given = cluster(TwoLevel(link=WIRE, nodes_per_switch=5, core_latency=1e-3), 10)
     found = calibrated(given, 10, sizes=(40,)).cluster
     assert found.topology.kind == "matrix" and len(found.measured.pairs) == 90
 
 
 def test_machines_alike_may_be_any_number():
-    assert calibrated(cluster(Star(wire=WIRE)), 4, sizes=(64,)).cluster.num_nodes is None
-    assert calibrated(CLUSTERS["slow wire"][0], 4, sizes=(64,)).cluster.num_nodes == 4
+    assert calibrated(cluster(Star(link=WIRE)), 4, sizes=(64,)).cluster.num_nodes is None
+    assert calibrated(CLUSTERS["slow link"][0], 4, sizes=(64,)).cluster.num_nodes == 4
     assert calibrated(CLUSTERS["matrix"][0], 3, sizes=(64,)).cluster.num_nodes == 3
 
 
 def test_other_devices_make_groups_of_their_own():
     slow = Overrides(nodes=(NodeOverride(node=2, speed=0.5),))
-    found = calibrated(cluster(Star(wire=WIRE), overrides=slow), 4, sizes=(64,)).cluster
+    found = calibrated(cluster(Star(link=WIRE), overrides=slow), 4, sizes=(64,)).cluster
     assert [group.count for group in found.nodes] == [2, 1, 1]
     assert [group.device.flops["fp32"] for group in found.nodes] == pytest.approx([1.5e12, 0.75e12, 1.5e12], rel=1e-6)
 
 
 def test_a_slow_device_is_no_slow_wire():
     slow = Overrides(nodes=(NodeOverride(node=1, speed=0.01),))
-    found = calibrated(cluster(Star(wire=WIRE), overrides=slow), 4, sizes=(64,)).cluster
+    found = calibrated(cluster(Star(link=WIRE), overrides=slow), 4, sizes=(64,)).cluster
     assert found.overrides == Overrides() and isinstance(found.topology, Star)
-    assert len({pair.rate for pair in found.measured.pairs}) == 1
+    assert len({pair.bandwidth for pair in found.measured.pairs}) == 1
 
 
 def test_algorithms_of_the_given_cluster_are_kept():
-    given = cluster(Star(wire=WIRE), collectives=Collectives(all_reduce="tree"))
+    given = cluster(Star(link=WIRE), collectives=Collectives(all_reduce="tree"))
     found = calibrated(given, 4)
     assert found.cluster.collectives == given.collectives
     assert found.cluster.origins["collectives.all_reduce"] == "given: by cluster given"
@@ -194,14 +194,14 @@ def test_algorithms_of_the_given_cluster_are_kept():
 
 def test_rates_that_cannot_be_measured_are_the_given_ones():
     device = DEVICE.model_copy(update={"flops": {"fp32": 1e12, "int8": 5e13}})
-    found = calibrated(cluster(Star(wire=WIRE), device=device), 2, sizes=(64,)).cluster
+    found = calibrated(cluster(Star(link=WIRE), device=device), 2, sizes=(64,)).cluster
     assert found.nodes[0].device.flops["int8"] == 5e13
     assert found.origins["nodes[0].device.flops.int8"].startswith("given")
     assert found.origins["nodes[0].device.flops.fp32"].startswith("measured")
 
 
 def test_one_rank_has_nothing_between():
-    found = calibrated(cluster(Star(wire=WIRE)), 1)
+    found = calibrated(cluster(Star(link=WIRE)), 1)
     assert found.predictions == () and found.cluster.measured.tiny_all_reduce is None
-    assert found.cluster.origins["topology.wire.rate"].startswith("default")
+    assert found.cluster.origins["topology.link.bandwidth"].startswith("default")
     assert "one rank: only its device was measured" in found.notes[0]

@@ -21,7 +21,9 @@ def test_what_is_shared():
     """A turn in which a stranger slowed the host down changes nothing: the one in the middle counts."""
     sharing, curves = shared([[turn(), turn(), turn(slow=2.0)]] * 2)
     assert (sharing.ranks, sharing.slowdown, sharing.memory_slowdown) == (2, pytest.approx(2), pytest.approx(3))
-    assert sharing.steals == pytest.approx(0.8)  # 32 ms with 3 rounds of 8 ms: 8 lost beside one that takes 10
+    assert sharing.overlap_slowdown == pytest.approx(
+        0.8
+    )  # 32 ms with 3 rounds of 8 ms: 8 lost beside one that takes 10
     assert curves[0].seconds(1 << 11) == pytest.approx(0.001, rel=0.1)
     assert curves[0].seconds(1 << 26) == pytest.approx(0.068, rel=0.1)
 

@@ -80,9 +80,9 @@ def test_a_cluster_that_has_changed_is_another_grid(tmp_path):
     one = grid(out=tmp_path)
     run_grid(one, Silent())
     cluster = one.clusters[0]
-    wire = cluster.topology.wire.model_copy(update={"rate": 2 * cluster.topology.wire.rate})
-    changed = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"wire": wire})})
-    with pytest.raises(ConfigurationError, match=r'topology\.wire\.rate: there "1 Gbit/s", here "2 Gbit/s"'):
+    wire = cluster.topology.link.model_copy(update={"bandwidth": 2 * cluster.topology.link.bandwidth})
+    changed = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"link": wire})})
+    with pytest.raises(ConfigurationError, match=r'topology\.link\.bandwidth: there "1 Gbit/s", here "2 Gbit/s"'):
         go_on(tmp_path, clusters=(changed,))
 
 

@@ -43,7 +43,7 @@ def test_object_of_a_cell():
         "exposed_communication": 0.25,
         "wait": 0.0,
         "codec": 0.0,
-        "wire": 0.25,
+        "communication": 0.25,
         "hidden_communication": 0.0,
         "residual_memory": 0,
         "bytes_sent_per_rank": 1000,
@@ -51,7 +51,7 @@ def test_object_of_a_cell():
         "final_loss": -0.5,
         "metric": 0.5,
         "time_to_target": None,
-        "closed_form_step_time": 1.0,
+        "analytical_step_time": 1.0,
         "out": None,
         **dict.fromkeys(FAULT_KEYS),
     }
@@ -81,7 +81,7 @@ def test_a_cell_that_fails_leaves_the_others():
     comparison = run_grid(grid(engine=FakeEngine(trouble), ranks=(2, 4)), Silent())
     assert [result.error for result in comparison.results] == ["no rank can continue", None, None, None]
     first = comparison.results[0].as_json()
-    assert (first["steps"], first["step_time"], first["closed_form_step_time"]) == (0, None, 1.0)
+    assert (first["steps"], first["step_time"], first["analytical_step_time"]) == (0, None, 1.0)
     assert len(comparison.failed) == 1 and not comparison.interrupted
 
 
@@ -126,8 +126,8 @@ def test_every_cell_has_a_folder(tmp_path):
         assert set(os.listdir(result.out)) == names
     run = json.loads((tmp_path / "new" / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json").read_text())
     assert run["config"]["strategy_fields"] == {"time": 1.0, "comm": 0.25, "nbytes": 1000, "server": False}
-    assert run["config"]["cluster"]["topology"]["wire"]["rate"] == "1 Gbit/s"
-    assert (run["config"]["batch"], run["seed"], run["closed_form"]["compute"]) == (64, 0, 1.0)
+    assert run["config"]["cluster"]["topology"]["link"]["bandwidth"] == "1 Gbit/s"
+    assert (run["config"]["batch"], run["seed"], run["analytical"]["compute"]) == (64, 0, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -163,15 +163,15 @@ def test_services_are_run_but_not_counted_in_means():
 
 
 def test_closed_form_takes_the_compute_of_the_run_where_that_is_not_a_roofline():
-    assert run_grid(grid(), Silent()).results[0].as_json()["closed_form_step_time"] == 1.0
+    assert run_grid(grid(), Silent()).results[0].as_json()["analytical_step_time"] == 1.0
     own = grid(roofline=lambda cluster: False, strategies=(Fake(comm=0.25),))
-    assert run_grid(own, Silent()).results[0].as_json()["closed_form_step_time"] == 0.75
+    assert run_grid(own, Silent()).results[0].as_json()["analytical_step_time"] == 0.75
 
 
 def test_a_closed_form_that_cannot_be_fails_its_cell_only():
     class Opaque(Fake):
         def cost(self, workload, place, batch, model=ROOFLINE):
-            raise ConfigurationError("no closed form for this")
+            raise ConfigurationError("no analytical model for this")
 
     comparison = run_grid(grid(strategies=(Opaque(), Fake(time=2.0))), Silent())
-    assert [result.error for result in comparison.results] == ["no closed form for this", None]
+    assert [result.error for result in comparison.results] == ["no analytical model for this", None]

@@ -78,7 +78,7 @@ def test_compression_has_its_columns_where_a_cell_compresses():
     plain, compressing = printed(run_grid(grid(), Silent())), run_grid(grid(engine=FakeEngine(compress)), Silent())
     assert "codec" not in plain and "residual" not in plain
     text = printed(compressing)
-    assert "wait codec wire hidden" in " ".join(text.split()) and "residual" in text and "Wire: " in text
+    assert "wait codec comm. hidden" in " ".join(text.split()) and "residual" in text and "Comm.: " in text
     rows = [line.split() for line in text.splitlines() if line.startswith(" fake:time")]
     assert [row[6:11] for row in rows] == [["0", "0.250", "0", "0", "B"], ["0.500", "1.250", "0", "0", "B"]]
 
@@ -137,7 +137,7 @@ def test_lost_workers_are_told():
     comparison = run_grid(grid(engine=FakeEngine(lose)), told := Silent())
     text = printed(comparison)
     assert "2, 1 lost" in text and not comparison.failed and len(told.told) > 2
-    assert "2 worker(s): worker 1 was killed by SIGKILL in step 2; the others went on without it" in text
+    assert "2 worker(s): worker 1 was killed by SIGKILL in step 2; the others continued without it" in text
     assert [result.as_json()["lost"] for result in comparison.results] == [{}, {"1": "was killed by SIGKILL in step 2"}]
 
 
@@ -151,7 +151,7 @@ def test_restarts_of_a_run_without_planned_events_are_shown_with_the_work_that_w
     shown = printed(comparison)
     assert "Lost work" in shown and "without" not in shown
     (remark,) = remarks(comparison)
-    assert remark.endswith("was killed by SIGKILL; 2 workers went on 1 s later, 500 ms of work was lost")
+    assert remark.endswith("was killed by SIGKILL; 2 workers continued 1 s later, 500 ms of work was lost")
     (told,) = [cell for cell in (result.as_json() for result in comparison.results) if cell["restarts"]]
     assert (told["restarts"], told["lost_work"]) == (1, 0.5)
 
@@ -159,7 +159,7 @@ def test_restarts_of_a_run_without_planned_events_are_shown_with_the_work_that_w
 def test_what_events_have_cost_stands_beside_the_run_without_them():
     """The fake engine takes as long on a cluster with events, so both times are equal."""
     cluster = load_cluster("ethernet-1g").model_copy(
-        update={"events": (PlannedEvent(at=1.0, node=0, does="slows to 0.5"),)}
+        update={"events": (PlannedEvent(at=1.0, node=0, action="slows to 0.5"),)}
     )
     comparison = run_grid(grid(clusters=[cluster]), Silent())
     shown = printed(comparison)

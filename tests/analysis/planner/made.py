@@ -41,11 +41,11 @@ count = "any"
 name = "one"
 source = "made for tests"
 memory = "{memory}"
-memory_rate = "1000000 GB/s"
+memory_bandwidth = "1000000 GB/s"
 flops = {{ fp32 = "1 TFLOP/s", fp16 = "2 TFLOP/s" }}
 [topology]
 kind = "star"
-wire = {{ rate = "{rate}", latency = "10 us" }}
+link = {{ bandwidth = "{rate}", latency = "10 us" }}
 """)
 
 

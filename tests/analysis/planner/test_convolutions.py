@@ -10,7 +10,7 @@ from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.perf.workload.spec import Kernel, Layer, Workload
 
-DEVICE = Device(name="made up", memory=2**34, memory_rate=1e30, flops={"fp32": 1e12}, source="made for tests")
+DEVICE = Device(name="made up", memory=2**34, memory_bandwidth=1e30, flops={"fp32": 1e12}, source="made for tests")
 MIDDLE = Convolution(16, 64, 56, 56, 64, 3, 3, 56, 56)
 
 # Channels in, filters, side of VGG-16's convolutions, all 3 x 3 with padding.

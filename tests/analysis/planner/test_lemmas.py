@@ -25,11 +25,11 @@ count = "any"
 name = "one"
 source = "made for tests"
 memory = "1 GiB"
-memory_rate = "1000000 GB/s"
+memory_bandwidth = "1000000 GB/s"
 flops = { fp32 = "1 GFLOP/s" }
 [topology]
 kind = "star"
-wire = { rate = "8 Gbit/s", latency = "0 s" }
+link = { bandwidth = "8 Gbit/s", latency = "0 s" }
 """)
 
 

@@ -89,6 +89,6 @@ def test_some_blocks_by_their_numbers():
 
 
 def test_the_numbers_are_a_setting_of_a_workload():
-    assert split("gpt2:checkpointing=0-3+7,length=512")[1].checkpointing == "0-3+7"
+    assert split("gpt2:activation_checkpoint=0-3+7,seq_len=512")[1].checkpointing == "0-3+7"
     with pytest.raises(UnknownName):
-        split("gpt2:checkpointing=some")
+        split("gpt2:activation_checkpoint=some")

@@ -88,7 +88,7 @@ def test_slow_wires_are_left_alone():
 def test_workers_that_add_nothing_are_left_out():
     """Behind a slow wire two more devices are of no use, and no method of four says what two would do."""
     told = made.cluster("1 Mbit/s", memory="4 GiB")
-    inner = told.topology.model_copy(update={"inner": made.cluster("100 Gbit/s").topology.wire})
+    inner = told.topology.model_copy(update={"intra_node": made.cluster("100 Gbit/s").topology.link})
     pairs = told.nodes[0].model_copy(update={"devices_per_node": 2})
     found = plan(made.ask(cluster=told.model_copy(update={"nodes": (pairs,), "topology": inner}), batch=4))
     assert found.best.ranks == 2
@@ -155,9 +155,11 @@ def test_memory_that_is_missing():
     assert error.need == pytest.approx(3 * 16.78e6 + 268.44e6, rel=1e-3)
     assert (error.have, error.missing) == (64 * made.MIB, error.need - 64 * made.MIB)
     assert "activations 268.4 MB" in str(error)
-    assert "checkpointing=blocks, one sample per worker and an optimizer without state (sgd): 100.7 MB" in str(error)
+    assert "activation_checkpoint=blocks, one sample per worker and an optimizer without state (sgd): 100.7 MB" in str(
+        error
+    )
     assert "the same in half precision, dtype=fp16: 50.34 MB" in str(error)
-    assert "checkpointing=blocks: 117.5 MB, still too much" in str(error)
+    assert "activation_checkpoint=blocks: 117.5 MB, still too much" in str(error)
     again = pickle.loads(pickle.dumps(error))
     assert (str(again), again.need, again.have) == (str(error), error.need, error.have)
 
@@ -175,7 +177,7 @@ def test_a_model_that_fits_into_no_device_is_shared_out():
 def test_a_batch_that_does_not_fit_is_taken_in_several_passes(ranks):
     """A worker with 16 samples: 4 GiB and more; 2 samples are 512 MiB beside 64 MiB, 4 are too many."""
     found = plan(made.ask(ranks=ranks, batch=16 * ranks))
-    assert found.best.strategy.accumulate == 8
+    assert found.best.strategy.num_microbatches == 8
     assert found.best.batch == 16 * ranks
 
 

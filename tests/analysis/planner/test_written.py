@@ -22,7 +22,7 @@ DIGITS = Names(kind="task", subject="digits", cluster="ethernet-10g")
 STRATEGIES = [
     "synchronous",
     "synchronous:overlap=false,bucket_size=none",
-    "dear:threshold=50MiB,exchange=ring",
+    "dear:bucket_size=50MiB,exchange=ring",
     "parameter_server:servers=3,placement=colocated,overlap=true",
     "top_k:density=0.001",
     "mg_wfbp",
@@ -62,18 +62,18 @@ def program(plan, names, folder):
 
 
 def test_of_a_workload_the_program_predicts(tmp_path, capsys):
-    plan = plan_of("dear:threshold=50MiB", model=Roofline(0.5))
+    plan = plan_of("dear:bucket_size=50MiB", model=Roofline(0.5))
     question = program(plan, NAMES, tmp_path)["run"].question()
     assert (question.strategy, question.ranks, question.batch) == (plan.best.strategy, 4, 8)
     assert (question.workload.name, question.cluster.name) == ("resnet18", "ethernet-10g")
     assert question.model == Roofline(0.5)
     runpy.run_path(str(tmp_path / "plan.py"), run_name="__main__")
-    assert "closed form, compute model: roofline:efficiency=0.5" in capsys.readouterr().out
+    assert "analytical model, compute model: roofline:efficiency=0.5" in capsys.readouterr().out
 
 
 def test_a_pipeline_is_written_with_all_that_was_decided(tmp_path):
     asked = made.ask(workload=task_workload(Digits()))
-    plan = Plan(ask=asked, best=Candidate(closed=predict(asked.question(parse("spp:stages=2"), 2, 8))))
+    plan = Plan(ask=asked, best=Candidate(closed=predict(asked.question(parse("spp:pp=2"), 2, 8))))
     run = program(plan, DIGITS, tmp_path)["run"]
     assert run.strategy.plan is not None and run.strategy.order is not None
     simulated = dataclasses.replace(run, engine="simulated", cluster="ethernet-10g", compute="roofline")
@@ -86,12 +86,15 @@ def test_what_differs_from_defaults_stands_in_them():
     assert "strategy=gt.DeAR()," in as_python(plan, NAMES)
     assert "compute='roofline:efficiency=0.5'," in as_python(plan, NAMES)
     by_speed = dataclasses.replace(NAMES, shares="speed")
-    assert "--shares speed" in as_command(plan, by_speed) and 'shares = "speed"' in as_toml(plan, by_speed)
-    assert "batch=8,\n    shares='speed',\n" in as_python(plan, by_speed)
+    assert "--batch-split speed" in as_command(plan, by_speed) and 'batch_split = "speed"' in as_toml(plan, by_speed)
+    assert "batch=8,\n    batch_split='speed',\n" in as_python(plan, by_speed)
 
 
 def test_checkpointing_is_a_setting_of_the_workload():
-    assert NAMES.chosen("blocks") == "resnet18:checkpointing=blocks"
+    assert NAMES.chosen("blocks") == "resnet18:activation_checkpoint=blocks"
     other = Names(kind="workload", subject="gpt2-xl:dtype=bf16", cluster="dgx-a100")
-    assert other.chosen("0-3+7") == "gpt2-xl:dtype=bf16,checkpointing=0-3+7"
-    assert Names(kind="workload", subject="a/b.py:make", cluster="").chosen("all") == "a/b.py:make:checkpointing=all"
+    assert other.chosen("0-3+7") == "gpt2-xl:dtype=bf16,activation_checkpoint=0-3+7"
+    assert (
+        Names(kind="workload", subject="a/b.py:make", cluster="").chosen("all")
+        == "a/b.py:make:activation_checkpoint=all"
+    )

@@ -27,7 +27,7 @@ def workload(layers=4, numel=MEBI, forward=1e9, activation=1000.0, **more):
 
 def device(**more):
     """Its memory is so fast that only arithmetic takes time."""
-    given = {"flops": {"fp32": FLOPS}, "memory": 2**34, "memory_rate": 1e30, **more}
+    given = {"flops": {"fp32": FLOPS}, "memory": 2**34, "memory_bandwidth": 1e30, **more}
     return Device(name="d", source="chosen", **given)
 
 
@@ -38,7 +38,7 @@ def cluster(rate=RATE, latency=0.0, *, per_node=1, inner=None, group=None, **mor
         name="c",
         source="chosen",
         nodes=(nodes,),
-        topology=Star(wire=Wire(rate=rate, latency=latency), inner=inner),
+        topology=Star(link=Wire(bandwidth=rate, latency=latency), intra_node=inner),
         collectives={"all_reduce": "ring"},
     )
 

@@ -8,9 +8,13 @@ from geartrain.perf.cluster import Matrix, TwoLevel, Wire, load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride
 from tests.analysis.predict.small import cluster
 
-INSIDE = cluster(per_node=2, inner=Wire(rate=1e10, latency=1e-6))
+INSIDE = cluster(per_node=2, inner=Wire(bandwidth=1e10, latency=1e-6))
 CORED = INSIDE.model_copy(
-    update={"topology": TwoLevel(wire=Wire(rate=1e9, latency=0.0), inner=INSIDE.topology.inner, nodes_per_switch=2)}
+    update={
+        "topology": TwoLevel(
+            link=Wire(bandwidth=1e9, latency=0.0), intra_node=INSIDE.topology.intra_node, nodes_per_switch=2
+        )
+    }
 )
 
 
@@ -27,16 +31,16 @@ def test_every_key_changes_its_place_and_no_other(key):
 
 
 def test_all_pairs_of_a_matrix():
-    matrix = Matrix(rate=((None, 1e9), (2e9, None)), latency=((None, 0.01), (0.02, None)))
+    matrix = Matrix(bandwidth=((None, 1e9), (2e9, None)), latency=((None, 0.01), (0.02, None)))
     wide = cluster().model_copy(update={"topology": matrix})
-    assert changed(wide, "links.rate", 5e8).topology.rate == ((None, 5e8), (5e8, None))
+    assert changed(wide, "links.bandwidth", 5e8).topology.bandwidth == ((None, 5e8), (5e8, None))
     assert value_of(wide, "links.latency") == 0.01
 
 
 def test_any_place_of_a_file():
     found = load_cluster("ethernet-10g")
-    assert changed(found, "topology.wire.rate", 5.0).topology.wire.rate == 5.0
-    assert changed(found, "topology.wire.latency", "2 us").topology.wire.latency == 2e-6
+    assert changed(found, "topology.link.bandwidth", 5.0).topology.link.bandwidth == 5.0
+    assert changed(found, "topology.link.latency", "2 us").topology.link.latency == 2e-6
     assert changed(found, "nodes[0].device.memory", 12345).nodes[0].device.memory == 12345
     assert changed(found, "nodes[0].count", 4).num_nodes == 4
 
@@ -44,13 +48,13 @@ def test_any_place_of_a_file():
 @pytest.mark.parametrize(
     ("key", "value", "text"),
     [
-        ("topology.wire.rat", 1.0, "no place 'topology.wire.rat'; did you mean 'topology.wire.rate'"),
-        ("nodes[3].device.memory", 1, "no place"),
-        ("links.rate", 0.0, "above zero"),
-        ("links.rate", "fast", "is a number"),
-        ("inner.rate", 1e9, "have no wires inside"),
+        ("topology.link.bandwith", 1.0, "no key 'topology.link.bandwith'; did you mean 'topology.link.bandwidth'"),
+        ("nodes[3].device.memory", 1, "no key"),
+        ("links.bandwidth", 0.0, "above zero"),
+        ("links.bandwidth", "fast", "is a number"),
+        ("intra_node.bandwidth", 1e9, "have no links inside"),
         ("core.oversubscription", 2.0, "has no core"),
-        ("topology.wire.rate", 0.0, "unreachable"),
+        ("topology.link.bandwidth", 0.0, "unreachable"),
         ("nodes", 1.0, "nodes = 1.0"),
     ],
 )

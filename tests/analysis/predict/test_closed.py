@@ -26,7 +26,7 @@ def test_parts_of_a_step():
     assert parts == pytest.approx(one.step_time)
     assert one.bytes_per_rank == one.busiest == pytest.approx(1.5 * SIZE)
     assert one.messages_per_rank == 6
-    assert one.how == "closed form"
+    assert one.how == "analytical model"
 
 
 def test_what_follows():
@@ -59,7 +59,7 @@ def test_no_peak_for_the_type_leaves_out_mfu():
     ],
 )
 def test_energy(per_node, power, idle, node, watts):
-    inner = Wire(rate=RATE, latency=0.0) if per_node > 1 else None
+    inner = Wire(bandwidth=RATE, latency=0.0) if per_node > 1 else None
     machines = cluster(per_node=per_node, inner=inner, power=power, idle_power=idle, group={"power": node})
     one = predict(question(cluster=machines))
     expected = one.step_time * eval(watts, {"busy": COMPUTE / one.step_time})
@@ -90,7 +90,7 @@ def test_memory_and_whether_it_fits():
 @pytest.mark.parametrize("how", [predict, simulate])
 def test_what_communication_steals_from_computing(how):
     asked = question("synchronous:bucket_size=4MiB")
-    sharing = Measurements(ranks=4, backend="gloo", sharing=(Sharing(ranks=4, slowdown=1.0, steals=0.5),))
+    sharing = Measurements(ranks=4, backend="gloo", contention=(Sharing(ranks=4, slowdown=1.0, overlap_slowdown=0.5),))
     shared = asked.cluster.model_copy(update={"measured": sharing})
     alone, together = how(asked), how(replace(asked, cluster=shared))
     assert alone.hidden_communication > 0

@@ -16,12 +16,14 @@ BARS = {"pbox": 0.2}
 
 # Three dense layers of one size and one narrow one, on devices and wires that take about as long as each other.
 SHAPES = ((640, 640), (1280, 640), (2560, 1280), (10, 2560))
-DEVICE = Device(name="d", flops={"fp32": 1e12}, memory=2**34, memory_rate=5e11, launch_overhead=2e-6, source="chosen")
+DEVICE = Device(
+    name="d", flops={"fp32": 1e12}, memory=2**34, memory_bandwidth=5e11, launch_overhead=2e-6, source="chosen"
+)
 CLUSTER = Cluster(
     name="c",
     source="chosen",
     nodes=(NodeGroup(count="any", device=DEVICE),),
-    topology=Star(wire=Wire(rate=2e9, latency=5e-6)),
+    topology=Star(link=Wire(bandwidth=2e9, latency=5e-6)),
 )
 
 

@@ -22,7 +22,7 @@ def test_the_wire():
     slow = question(cluster=cluster(rate=RATE / 100))
     told = explain(predict(slow))
     step = COMPUTE + 100 * WIRE
-    assert told.bound == "wire"
+    assert told.bound == "bandwidth"
     assert told.share == pytest.approx(100 * WIRE / step)
     assert gains(told)["twice the network bandwidth"] == pytest.approx(50 * WIRE / step)
     assert gains(told)["devices twice as fast"] == pytest.approx(COMPUTE / 2 / step)
@@ -37,13 +37,13 @@ def test_the_rate_at_which_four_nodes_are_as_fast_as_one():
     """4 b / (C + 1.5 S / r) = b / C  <=>  r = 1.5 S / (3 C)."""
     asked = question(cluster=cluster(rate=RATE / 100))
     alone = predict(question("single", ranks=1, batch=8)).throughput
-    found = break_even(asked, "links.rate", lambda one: one.throughput - alone, 1e3, 1e12)
+    found = break_even(asked, "links.bandwidth", lambda one: one.throughput - alone, 1e3, 1e12)
     assert found == pytest.approx(1.5 * SIZE / (3 * COMPUTE), rel=2e-4)
     assert "faster than one node above 699.1 Mbit/s" in explain(predict(asked)).sentence
 
 
 def test_no_break_even_between_two_rates():
-    assert break_even(question(), "links.rate", lambda one: 1.0, 1e3, 1e12) is None
+    assert break_even(question(), "links.bandwidth", lambda one: 1.0, 1e3, 1e12) is None
 
 
 def test_latency():
@@ -53,8 +53,8 @@ def test_latency():
 
 
 def test_wires_inside_nodes():
-    told = explain(predict(question(cluster=cluster(per_node=4, inner=Wire(rate=RATE / 100, latency=0.0)))))
-    assert told.bound == "wire"
+    told = explain(predict(question(cluster=cluster(per_node=4, inner=Wire(bandwidth=RATE / 100, latency=0.0)))))
+    assert told.bound == "bandwidth"
     assert "twice the bandwidth inside nodes" in gains(told)
     assert "twice the network bandwidth" not in gains(told)
     assert "one node" not in told.sentence
@@ -64,7 +64,7 @@ def test_wires_inside_nodes():
     ("bound", "device"),
     [
         ("compute", {}),
-        ("memory traffic", {"memory_rate": 1e6}),
+        ("memory traffic", {"memory_bandwidth": 1e6}),
         ("launches", {"launch_overhead": 1.0}),
     ],
 )

@@ -59,7 +59,7 @@ def write_run(folder, record, *, strategy="synchronous", cluster="ethernet-1g", 
         "final_loss": 0.5,
         "metric": 0.25,
         "metrics": {"accuracy": 0.25},
-        "closed_form_step_time": closed_form,
+        "analytical_step_time": closed_form,
         "error": None,
     }
     form = None if closed_form is None else {"compute": COMPUTE, "sent": [], "notes": []}

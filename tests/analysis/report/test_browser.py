@@ -123,7 +123,7 @@ def browse(page, tmp_path, *flags):
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     root = tmp_path_factory.mktemp("report")
-    strategies = ("synchronous", "parameter_server:servers=4,placement=own,shard=even,overlap=true")
+    strategies = ("synchronous", "parameter_server:servers=4,placement=dedicated,partition=even,overlap=true")
     write_grid(root, strategies=strategies, ranks=(2, 4), failed=("ring",))
     write_run(root / "many", record_of(64, server=True), strategy="many")
     return root

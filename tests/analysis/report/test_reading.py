@@ -23,7 +23,7 @@ def test_a_run_is_read_back(tmp_path):
 
 
 def test_columns_of_compression_are_there_where_a_run_compresses(tmp_path):
-    told = {"codec": 0.001, "wire": 0.002, "hidden_communication": 0.0005, "residual_memory": 2000}
+    told = {"codec": 0.001, "communication": 0.002, "hidden_communication": 0.0005, "residual_memory": 2000}
     runs = [
         read_run(write_run(tmp_path / "a", record_of(2), **told)),
         read_run(write_run(tmp_path / "b", record_of(2))),

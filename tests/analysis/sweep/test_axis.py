@@ -8,12 +8,12 @@ from geartrain.perf.cluster import load_cluster
 
 
 def test_a_range_of_a_quantity_is_even_in_logarithms():
-    axis = parse_vary("links.rate=1Gbit/s..100Gbit/s:5")
-    assert (axis.key, axis.quantity, axis.log, axis.whole) == ("links.rate", "rate", True, False)
+    axis = parse_vary("links.bandwidth=1Gbit/s..100Gbit/s:5")
+    assert (axis.key, axis.quantity, axis.log, axis.whole) == ("links.bandwidth", "rate", True, False)
     assert axis.values == pytest.approx([1.25e8, 3.95285e8, 1.25e9, 3.95285e9, 1.25e10], rel=1e-6)
     assert (axis.values[0], axis.values[-1]) == (1.25e8, 1.25e10)
     assert [axis.text(value) for value in axis.values[::2]] == ["1 Gbit/s", "10 Gbit/s", "100 Gbit/s"]
-    assert len(parse_vary("links.rate=1Gbit/s..100Gbit/s").values) == 25
+    assert len(parse_vary("links.bandwidth=1Gbit/s..100Gbit/s").values) == 25
 
 
 def test_a_range_from_zero_is_even():
@@ -32,7 +32,7 @@ def test_a_range_from_zero_is_even():
         ("device.flops=1..4:3", (1.0, 2.0, 4.0)),
         ("device.memory=8GiB,16GiB", (2**33, 2**34)),
         ("strategy.exchange=native,ring", ("native", "ring")),
-        ("topology.wire.rate=1Gbit/s,2Gbit/s", (1.25e8, 2.5e8)),
+        ("topology.link.bandwidth=1Gbit/s,2Gbit/s", (1.25e8, 2.5e8)),
     ],
 )
 def test_values(text, values):
@@ -49,20 +49,20 @@ def test_a_size_as_a_strategy_reads_it():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("links.rate", "has no values"),
+        ("links.bandwidth", "has no values"),
         ("rank=2..4", "did you mean 'ranks'"),
-        ("links.rate=1..100", "takes a rate with its unit"),
-        ("links.rate=1ms..2ms", "takes a rate with its unit"),
-        ("links.rate=1Gbit/s..100", "takes a rate with its unit"),
-        ("links.rate=1Gbps..2Gbps", "unknown unit"),
+        ("links.bandwidth=1..100", "takes a rate with its unit"),
+        ("links.bandwidth=1ms..2ms", "takes a rate with its unit"),
+        ("links.bandwidth=1Gbit/s..100", "takes a rate with its unit"),
+        ("links.bandwidth=1Gbps..2Gbps", "unknown unit"),
         ("device.flops=1GFLOP/s..2GFLOP/s", "takes plain numbers"),
-        ("links.rate=10Gbit/s..1Gbit/s", "a range rises"),
-        ("links.rate=1Gbit/s..2Gbit/s:1", "not a valid number of values"),
-        ("ranks=0..4", "whole numbers from 1 on"),
-        ("ranks=1.5,2", "whole numbers from 1 on"),
+        ("links.bandwidth=10Gbit/s..1Gbit/s", "a range rises"),
+        ("links.bandwidth=1Gbit/s..2Gbit/s:1", "not a valid number of values"),
+        ("ranks=0..4", "integers from 1 on"),
+        ("ranks=1.5,2", "integers from 1 on"),
         ("strategy.period=1,two", "mixes numbers and words"),
         ("strategy.exchange=native..ring", "from a number to a number"),
-        ("links.rate=fast,slow", "takes a rate with its unit"),
+        ("links.bandwidth=fast,slow", "takes a rate with its unit"),
         ("device.flops=fast,slow", "takes numbers"),
     ],
 )
@@ -74,10 +74,10 @@ def test_what_cannot_be_varied(text, message):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("topology.wire.rate=1,2", "takes a rate with its unit"),
-        ("topology.wire.latency=1Gbit/s,2Gbit/s", "takes a time with its unit"),
-        ("topology.wire.mtuu=1,2", "has no place"),
-        ("inner.rate=1Gbit/s..2Gbit/s", "no wires inside"),
+        ("topology.link.bandwidth=1,2", "takes a rate with its unit"),
+        ("topology.link.latency=1Gbit/s,2Gbit/s", "takes a time with its unit"),
+        ("topology.link.mtuu=1,2", "has no key"),
+        ("intra_node.bandwidth=1Gbit/s..2Gbit/s", "no links inside"),
     ],
 )
 def test_a_place_that_the_cluster_lacks(text, message):

@@ -31,13 +31,13 @@ def left(folder, *vary, names=NAMES):
 @pytest.fixture(scope="module")
 def one(tmp_path_factory):
     folder = tmp_path_factory.mktemp("one")
-    return left(folder, "links.rate=10Mbit/s..100Gbit/s:9"), folder
+    return left(folder, "links.bandwidth=10Mbit/s..100Gbit/s:9"), folder
 
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
     folder = tmp_path_factory.mktemp("two")
-    return left(folder, "links.rate=10Mbit/s..100Gbit/s:5", "ranks=2..16"), folder
+    return left(folder, "links.bandwidth=10Mbit/s..100Gbit/s:5", "ranks=2..16"), folder
 
 
 class Page(HTMLParser):
@@ -103,7 +103,7 @@ def test_json_and_csv_say_the_same(two):
     found, folder = two
     told = json.loads((folder / "sweep.json").read_text())
     assert told["format"] == 1 and told["strategies"] == [str(question(name).strategy) for name in NAMES]
-    assert [axis["key"] for axis in told["axes"]] == ["links.rate", "ranks"]
+    assert [axis["key"] for axis in told["axes"]] == ["links.bandwidth", "ranks"]
     rows = list(csv.DictReader(io.StringIO((folder / "sweep.csv").read_text())))
     assert len(rows) == len(found.points) * len(NAMES)
     first, failed = told["points"][0], rows[2]
@@ -111,7 +111,7 @@ def test_json_and_csv_say_the_same(two):
     assert float(rows[0]["step_time"]) == first["predictions"][0]["step_time"] == step_time
     assert first["predictions"][2] is None
     assert "trains in one process" in first["errors"][2] == failed["error"]
-    assert {one["key"] for one in told["crossings"]} <= {"links.rate"}
+    assert {one["key"] for one in told["crossings"]} <= {"links.bandwidth"}
 
 
 def test_a_folder_that_cannot_be(tmp_path):

@@ -38,9 +38,9 @@ def test_all_that_are_used_and_no_others_are_harmful():
 def test_a_file_from_elsewhere_runs_nothing(tmp_path, predict, given):
     made = tmp_path / "made"
     made.with_suffix(".py").write_text(f"import os\nos.mkdir({str(made)!r})\n")
-    text = 'name = "a"\nsetting = "a"\npublished = 7\nwhere = "a"\norigin = "read"\nkind = "at_least"\n'
+    text = 'name = "a"\nsetup = "a"\npublished = 7\nlocation = "a"\norigin = "read"\nkind = "at_least"\n'
     path = tmp_path / "one.toml"
-    path.write_text(f'{HEAD}[[figure]]\n{text}predict = "{predict}"\ngiven = {given.replace("FOLDER", str(made))}\n')
+    path.write_text(f'{HEAD}[[figure]]\n{text}predict = "{predict}"\nargs = {given.replace("FOLDER", str(made))}\n')
     section = check_published(tmp_path)
     assert section.missed == 1 and MISSED not in section.rows[0]
     assert section.rows[0][-1].startswith(UNPREDICTED) and section.rows[0][-1].endswith("add --trust if it may")

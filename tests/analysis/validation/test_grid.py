@@ -8,28 +8,28 @@ from geartrain.models.tasks import get_task
 
 TEXT = """
 [[task]]
-task = "digits:hidden=1536"
-samples = 4
+task = "digits:hidden_size=1536"
+batch_per_worker = 4
 flops = "1 GFLOP/s"
-memory_rate = "1 GB/s"
+memory_bandwidth = "1 GB/s"
 
 [[grid]]
 name = "small"
-tasks = ["digits:hidden=1536"]
+tasks = ["digits:hidden_size=1536"]
 strategies = ["synchronous", "parameter_server:servers=2"]
 workers = [2, 3]
-rates = ["50 Mbit/s", "100 Mbit/s"]
+bandwidths = ["50 Mbit/s", "100 Mbit/s"]
 steps = 3
-overrides = { wires = [{ node = 1, rate = "5 Mbit/s" }] }
+overrides = { links = [{ node = 1, bandwidth = "5 Mbit/s" }] }
 
 [[grid]]
 name = "here"
 engine = "real"
 quick = true
-tasks = ["digits:hidden=1536"]
+tasks = ["digits:hidden_size=1536"]
 strategies = ["synchronous"]
 workers = [2]
-samples = 7
+batch_per_worker = 7
 steps = 3
 """
 
@@ -50,9 +50,9 @@ def test_a_grid_is_the_product_of_what_it_names(file):
     assert len(found) == 8 == len({case.name for case in found})
     first = found[0]
     assert (first.batch, first.steps, first.seed, first.compute) == (8, 3, 0, "roofline")
-    assert str(first) == "small: synchronous, digits:hidden=1536, 2 workers, 50-Mbit-per-s"
-    assert first.cluster.topology.wire.rate == 50e6 / 8
-    assert first.cluster.overrides.wires[0].rate == 5e6 / 8
+    assert str(first) == "small: synchronous, digits:hidden_size=1536, 2 workers, 50-Mbit-per-s"
+    assert first.cluster.topology.link.bandwidth == 50e6 / 8
+    assert first.cluster.overrides.links[0].bandwidth == 5e6 / 8
     assert first.cluster.nodes[0].device.flops == {"fp32": 1e9}
     assert len({case.group for case in found}) == 4
 
@@ -67,13 +67,17 @@ def test_a_real_grid_runs_on_this_machine(file):
     ("old", "new", "says"),
     [
         ("steps = 3\noverrides", "step = 3\noverrides", r"grid\.0\.step"),
-        ('"50 Mbit/s"', '"50"', r"grid\.0\.rates\.0"),
+        ('"50 Mbit/s"', '"50"', r"grid\.0\.bandwidths\.0"),
         ("workers = [2, 3]", "workers = [1]", r"grid\.0\.workers\.0"),
         ('engine = "real"', 'engine = "virtual"', r"grid\.1\.engine"),
         ("[[task]]", "[[task", "is not valid TOML"),
-        ('tasks = ["digits:hidden=1536"]', 'tasks = ["digits"]', r"asks for task 'digits', which has no \[\[task\]\]"),
-        ('rates = ["50 Mbit/s", "100 Mbit/s"]', "", "give the rates"),
-        ('engine = "real"', 'engine = "real"\nrates = ["1 Gbit/s"]', "leave out its rates"),
+        (
+            'tasks = ["digits:hidden_size=1536"]',
+            'tasks = ["digits"]',
+            r"asks for task 'digits', which has no \[\[task\]\]",
+        ),
+        ('bandwidths = ["50 Mbit/s", "100 Mbit/s"]', "", "give the bandwidths"),
+        ('engine = "real"', 'engine = "real"\nbandwidths = ["1 Gbit/s"]', "leave out its bandwidths"),
         ('"parameter_server:servers=2"', '"parameter_serve"', "did you mean 'parameter_server'"),
         ('"parameter_server:servers=2"', '"synchronous"', "twice"),
     ],
@@ -96,7 +100,7 @@ def test_the_projects_grid_is_the_one_that_was_fixed():
     emulated = cases(loaded, "emulated", quick=False)
     alike = [case for case in emulated if case.grid == "alike"]
     assert {case.workers for case in alike} == {4, 8}
-    rates = {case.cluster.topology.wire.rate for case in alike}
+    rates = {case.cluster.topology.link.bandwidth for case in alike}
     assert min(rates) == 50e6 / 8 and max(rates) == 1e9 / 8
     kinds = {
         "synchronous:overlap=false",
@@ -112,10 +116,10 @@ def test_the_projects_grid_is_the_one_that_was_fixed():
     for task in {case.task for case in emulated}:
         assert sum(4 * p.numel() for p in get_task(task).model(0).parameters()) >= 3e6
     slow_link = next(case for case in emulated if case.grid == "slow-link").cluster
-    assert slow_link.overrides.wires[0].rate == slow_link.topology.wire.rate / 10
+    assert slow_link.overrides.links[0].bandwidth == slow_link.topology.link.bandwidth / 10
     slow_device = next(case for case in emulated if case.grid == "slow-device").cluster
     assert slow_device.overrides.nodes[0].speed == 0.5
-    bars = loaded.bars
+    bars = loaded.thresholds
     assert (bars.trustworthy, bars.median, bars.worst) == (0.5, 0.05, 0.12)
     assert (loaded.trust.factor, loaded.trust.host_busy) == (5.0, 0.8)
     assert cases(loaded, "emulated", quick=True)

@@ -41,12 +41,12 @@ def figure(name="a", function="seven", published="7.0", more="tolerance = 0.1", 
     return f"""
 [[figure]]
 name = "{name}"
-setting = "one machine"
+setup = "one machine"
 published = {published}
-where = "table 3"
+location = "table 3"
 origin = "read"
 predict = "{__name__}:{function}"
-given = {given}
+args = {given}
 {more}
 """
 
@@ -71,7 +71,7 @@ def test_figures_that_hold_and_figures_that_do_not(tmp_path):
         figure("not most", published="6.0", more='kind = "at_most"'),
         figure("absurdly much", published="0.5", more='kind = "at_least"'),
         figure("absurdly little", published="80.0", more='kind = "at_most"'),
-        figure("faster at least", published="8.0", more='kind = "at_most"\nother = 7.5'),
+        figure("faster at least", published="8.0", more='kind = "at_most"\nother_bound = 7.5'),
     )
     section = check_published(tmp_path)
     verdicts = {row[1]: row[VERDICT] for row in section.rows}
@@ -92,12 +92,12 @@ def test_figures_that_hold_and_figures_that_do_not(tmp_path):
         "7.5 to 8",
     }
     assert [one["name"] for one in section.details["figures"]] == [row[1] for row in section.rows]
-    assert section.details["figures"][0]["setting"] == "one machine"
+    assert section.details["figures"][0]["setup"] == "one machine"
     assert {row[1]: row[ERROR] for row in section.rows}["near"] == pytest.approx(7 / 6.5 - 1)
 
 
 def test_a_figure_that_is_known_to_be_missed_is_told_and_not_counted(tmp_path):
-    why = 'tolerance = 0.1\nmissed = "the paper has seven and a half"'
+    why = 'tolerance = 0.1\nknown_miss = "the paper has seven and a half"'
     write(
         tmp_path,
         figure("known", published="14.0", more=why),
@@ -126,7 +126,7 @@ def test_kinds_of_evidence_are_counted_apart(tmp_path):
     assert {row[BY] for row in section.rows} == {"formula"}
     assert section.notes[1] == (
         "Predicted within their bars by formulas for one paper: 1 of 2 measured figures, 1 of 1 bounds, "
-        "1 of 1 closed forms, 1 of 1 fitted figures."
+        "1 of 1 analytical models, 1 of 1 fitted figures."
     )
 
 
@@ -180,11 +180,11 @@ def test_published_values(tmp_path, text, value):
         ([figure(published="true")], r"figure\[0\].published: True is not a figure"),
         ([figure(published="0")], "relative to 0"),
         ([figure(), figure()], "two figures are called 'a'"),
-        ([figure().replace("where =", "# where =")], r"figure\[0\].where: missing"),
+        ([figure().replace("location =", "# location =")], r"figure\[0\].location: missing"),
         ([figure().replace(":seven", ".seven")], r"figure\[0\].predict: .* names no function"),
         ([figure().replace('"read"', '"guessed"')], r"figure\[0\].origin: 'guessed' is not known here"),
-        ([figure(more="tolerance = 0.1\nother = 8.0")], r"figure\[0\]: only a bound has another side"),
-        ([figure(more='kind = "at_least"\nother = 6.0')], "wrong way round: at least 7 and at most 6"),
+        ([figure(more="tolerance = 0.1\nother_bound = 8.0")], r"figure\[0\]: only a bound has another side"),
+        ([figure(more='kind = "at_least"\nother_bound = 6.0')], "wrong way round: at least 7 and at most 6"),
         ([figure(published="-7.0", more='kind = "at_least"')], "needs its other side too"),
         ([], "figure: missing"),
         (["figure = []"], "figure: is empty"),

@@ -25,7 +25,7 @@ from geartrain.analysis.validation.quantities import (
 from geartrain.common.errors import ClusterError, ConfigurationError, StrategyError, UnknownName
 
 # 10 Gbit/s = 1.25 GB/s and no latency: 4 MB a gradient; forward and backward of a sample take 1 and 2 ms.
-WIRE = {"base": "ethernet-10g", "topology": {"wire": {"latency": "0 s"}}}
+WIRE = {"base": "ethernet-10g", "topology": {"link": {"latency": "0 s"}}}
 MODEL = {"parameters": 1_000_000, "tensors": 4, "forward": "15.7 GFLOP"}
 RING = {"strategy": "synchronous:bucket_size=none,overlap=false", "cluster": WIRE, "workload": MODEL}
 SETTING = {**RING, "ranks": 4, "batch": 16}
@@ -61,7 +61,7 @@ def test_speedups():
     assert speedup(scaling="strong", **SETTING) == pytest.approx(strong)
     other = {**SETTING, "strategy": "parameter_server"}
     against = step_time(**other) / step_time(**SETTING)
-    assert speedup(against="parameter_server", **SETTING) == pytest.approx(against)
+    assert speedup(baseline="parameter_server", **SETTING) == pytest.approx(against)
     assert time_ratio(a=other, b=SETTING) == pytest.approx(against)
     assert throughput_ratio(a=other, b=SETTING) == pytest.approx(1 / against)
     assert efficiency_ratio(a=SETTING, b=SETTING) == 1
@@ -75,7 +75,7 @@ def test_what_workers_send_after_their_last_step_is_not_part_of_one():
 
 @pytest.mark.parametrize("simulate", [False, True])
 def test_computing_is_calibrated_by_one_worker_alone(simulate):
-    setting = {**SETTING, "alone": 50.0, "simulate": simulate}
+    setting = {**SETTING, "single_throughput": 50.0, "simulate": simulate}
     assert step_time(**setting) - SECONDS == pytest.approx(4 / 50, rel=0.01)
     assert speedup(**setting) == pytest.approx(throughput(**setting) / 50, rel=1e-6)
 
@@ -86,16 +86,20 @@ def test_strategies_may_be_tables():
 
 
 def test_clusters_may_be_tables():
-    faster = load_table({"base": "ethernet-10g", "topology": {"wire": {"rate": "25 Gbit/s"}}})
-    assert faster.topology.wire.rate == 3.125e9 and faster.topology.wire.latency == 50e-6
+    faster = load_table({"base": "ethernet-10g", "topology": {"link": {"bandwidth": "25 Gbit/s"}}})
+    assert faster.topology.link.bandwidth == 3.125e9 and faster.topology.link.latency == 50e-6
     other = load_table({"base": "ethernet-10g", "nodes": [{"device": {"flops": {"fp32": "1 TFLOP/s"}}}]})
     assert other.nodes[0].device.flops_of("fp32") == 1e12 and other.nodes[0].device.flops_of("fp64") == 7.8e12
     assert compute_ratio(a="ethernet-10g", b={"base": "ethernet-10g"}) == 1
-    matrix = {"kind": "matrix", "rate": [["-", "1 GB/s"], ["1 GB/s", "-"]], "latency": [["-", "0 s"], ["0 s", "-"]]}
+    matrix = {
+        "kind": "matrix",
+        "bandwidth": [["-", "1 GB/s"], ["1 GB/s", "-"]],
+        "latency": [["-", "0 s"], ["0 s", "-"]],
+    }
     sites = load_table({"base": "ethernet-10g", "nodes": [{"count": 2}], "topology": matrix})
     assert sites.topology.kind == "matrix"
-    with pytest.raises(ClusterError, match=r"topology.wire.rat: unknown key \(did you mean 'rate'"):
-        load_table({"base": "ethernet-10g", "topology": {"wire": {"rat": "25 Gbit/s"}}})
+    with pytest.raises(ClusterError, match=r"topology.link.bandwith: unknown key \(did you mean 'bandwidth'"):
+        load_table({"base": "ethernet-10g", "topology": {"link": {"bandwith": "25 Gbit/s"}}})
     with pytest.raises(ClusterError, match="nodes: missing"):
         load_table({"name": "half"})
 
@@ -106,7 +110,7 @@ def test_workloads_may_be_tables():
     assert sum(layer.backward_flop for layer in workload.layers) == 9
     with pytest.raises(UnknownName, match="did you mean 'parameters'"):
         workload_of({"parameter": 10})
-    with pytest.raises(ConfigurationError, match="whole numbers"):
+    with pytest.raises(ConfigurationError, match="integers"):
         workload_of({"parameters": 1.5})
 
 

@@ -74,7 +74,7 @@ def test_json_has_its_keys():
     assert (whole["format"], whole["quick"], whole["missed"]) == (1, True, 2)
     emulated = whole["sections"]["emulated"]
     assert list(emulated) == ["title", "columns", "rows", "notes", "missed", "known", "details"]
-    assert list(emulated["details"]) == ["cells", "bars", "order"]
+    assert list(emulated["details"]) == ["cells", "thresholds", "order"]
     cell = emulated["details"]["cells"][1]
     assert list(cell) == KEYS
     assert (cell["ranks"], cell["trustworthy"], cell["simulated"]["step_time"]) == (3, False, 2.0)
@@ -96,8 +96,8 @@ def test_a_table_for_people_has_units_and_percent():
 
 
 def test_a_section_without_rows_says_why(capsys):
-    print_section(Console(), Section(title="T", columns=("a",), rows=[], notes=["not run: no wires here"]))
-    assert capsys.readouterr().out.splitlines()[:2] == ["T", "not run: no wires here"]
+    print_section(Console(), Section(title="T", columns=("a",), rows=[], notes=["not run: no links here"]))
+    assert capsys.readouterr().out.splitlines()[:2] == ["T", "not run: no links here"]
 
 
 def test_rows_fit_their_columns():

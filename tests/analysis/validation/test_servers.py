@@ -20,7 +20,7 @@ def test_a_serial_part_costs_what_the_lemma_says(devices, overhead):
 def test_servers_hide_behind_computing_exactly_where_the_lemma_says(monkeypatch):
     size = 4_000_000 * 4
     monkeypatch.setattr(servers, "parameter_bytes", lambda workload: float(size))
-    given = {"workload": "made", "workers": 3, "rate": 1e8}
+    given = {"workload": "made", "workers": 3, "bandwidth": 1e8}
     for count in (1, 2, 3):
         hand = 2 * size * 3 / (count * 1e8)
         assert round_time(servers=count, compute=0.0, **given) == pytest.approx(hand, rel=1e-6)

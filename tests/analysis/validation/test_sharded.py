@@ -22,10 +22,10 @@ DEVICES = Machines(
         source = "chosen"
         [[nodes]]
         count = "any"
-        device = { name = "d", flops = { bf16 = "36 TFLOP/s" }, memory = "1 GB", memory_rate = "1 TB/s", source = "-" }
+        device = {name = "d", flops = {bf16 = "36 TFLOP/s"}, memory = "1 GB", memory_bandwidth = "1 TB/s", source = "-"}
         [topology]
         kind = "star"
-        wire = { rate = "10 GB/s", latency = "100 us" }
+        link = { bandwidth = "10 GB/s", latency = "100 us" }
         """)
 )
 

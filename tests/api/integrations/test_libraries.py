@@ -11,10 +11,10 @@ import pytest
 pytestmark = [pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1200)]
 HERE = Path(__file__).parent
 CASES = {
-    "lightning_trainer": ["ddp", "ddp accumulate=4"],
-    "fabric_loop": ["ddp", "ddp accumulate=2"],
-    "hf_trainer": ["ddp", "ddp accumulate=4 bf16=1"],
-    "accelerate_loop": ["ddp", "ddp accumulate=4"],
+    "lightning_trainer": ["ddp", "ddp num_microbatches=4"],
+    "fabric_loop": ["ddp", "ddp num_microbatches=2"],
+    "hf_trainer": ["ddp", "ddp num_microbatches=4 bf16=1"],
+    "accelerate_loop": ["ddp", "ddp num_microbatches=4"],
 }
 LIBRARIES = dict.fromkeys(CASES, "lightning") | {"hf_trainer": "transformers", "accelerate_loop": "accelerate"}
 

@@ -47,12 +47,14 @@ def test_times_are_those_of_the_closed_form(kind, name, workers, numel):
 
 
 def machines(per_node):
-    device = Device(name="d", flops={"fp32": 1e12}, memory=1 << 30, memory_rate=1e12, source="chosen")
+    device = Device(name="d", flops={"fp32": 1e12}, memory=1 << 30, memory_bandwidth=1e12, source="chosen")
     return Cluster(
         name="machines",
         source="chosen",
         nodes=(NodeGroup(name="m", count=4, device=device, devices_per_node=per_node),),
-        topology=Star(wire=Wire(rate=RATE, latency=ALPHA), inner=Wire(rate=10 * RATE, latency=ALPHA / 10)),
+        topology=Star(
+            link=Wire(bandwidth=RATE, latency=ALPHA), intra_node=Wire(bandwidth=10 * RATE, latency=ALPHA / 10)
+        ),
     )
 
 

@@ -58,7 +58,7 @@ def test_an_order_in_which_all_wait_is_refused():
 
 
 def test_interleaved_takes_micro_batches_by_the_number_of_stages():
-    with pytest.raises(StrategyError, match="give micro_batches=6"):
+    with pytest.raises(StrategyError, match="give num_microbatches=6"):
         interleaved(3, 2, 4)
 
 

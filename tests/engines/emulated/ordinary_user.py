@@ -17,7 +17,7 @@ from tests.engines.emulated.test_network import stream
 
 def main(folder: Path) -> None:
     station = Station()
-    plan = make_plan(Placement(cluster(Star(wire=Wire(rate="100 Mbit/s", latency="2 ms"))), 2))
+    plan = make_plan(Placement(cluster(Star(link=Wire(bandwidth="100 Mbit/s", latency="2 ms"))), 2))
     network = station.network(plan)
     rate, _ = stream(station, network, 0, 1, 8_000_000, folder, 12.5e6)
     who = folder / "who.json"

@@ -25,7 +25,7 @@ def why_not() -> str | None:
 
 
 def cluster(topology, count=8, devices=1, overrides=None, flops=1e12) -> Cluster:
-    device = Device(name="device", flops={"fp32": flops}, memory=1 << 30, memory_rate=1e11, source="chosen")
+    device = Device(name="device", flops={"fp32": flops}, memory=1 << 30, memory_bandwidth=1e11, source="chosen")
     nodes = (NodeGroup(count=count, devices_per_node=devices, device=device),)
     return Cluster(name="test", source="chosen", nodes=nodes, topology=topology, overrides=overrides or Overrides())
 

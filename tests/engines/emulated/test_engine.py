@@ -20,8 +20,8 @@ from tests.engines.emulated.possible import cluster, stand
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
-STAR = cluster(Star(wire=Wire(rate="400 Mbit/s", latency="50 us", mtu="1500 B")))
-INSIDE = TwoLevel(wire=Wire(rate="50 Mbit/s", latency="0 s"), inner=Wire(rate="1 Gbit/s", latency="0 s"))
+STAR = cluster(Star(link=Wire(bandwidth="400 Mbit/s", latency="50 us", mtu="1500 B")))
+INSIDE = TwoLevel(link=Wire(bandwidth="50 Mbit/s", latency="0 s"), intra_node=Wire(bandwidth="1 Gbit/s", latency="0 s"))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -36,7 +36,7 @@ def nothing_left():
 
 
 def event(at, node, does):
-    return PlannedEvent(at=at, node=node, does=does)
+    return PlannedEvent(at=at, node=node, action=does)
 
 
 def run(main, workers=2, services=(), on=STAR, **options):
@@ -64,10 +64,10 @@ def test_programs_of_the_real_engine_run(program):
 
 def test_an_all_reduce_takes_what_its_closed_form_says():
     record = run(engine_programs.all_reduces, 4)
-    wanted = 1.5 * engine_programs.SIZE / STAR.topology.wire.goodput
+    wanted = 1.5 * engine_programs.SIZE / STAR.topology.link.goodput
     # A busy host makes some of them slower, none faster than the burst of a bucket allows; the best is looked at.
     best = min(max(times) for times in zip(*record.results, strict=True))
-    assert wanted * 0.97 <= best <= wanted * 1.25, f"{best / wanted - 1:+.1%} against the closed form"
+    assert wanted * 0.97 <= best <= wanted * 1.25, f"{best / wanted - 1:+.1%} against the analytical model"
     # Four steps, and barriers; with headers, as the kernel counts.
     sent = 4 * 1.5 * engine_programs.SIZE * 1514 / 1448
     for link in ("node-0.up", "node-3.down"):
@@ -94,19 +94,19 @@ def test_devices_are_slept_for_at_their_speed():
 def test_planned_events_slow_devices_and_cut_wires():
     planned = (
         event(0.5, 1, "slows to 0.1 for 500 ms"),
-        PlannedEvent(at=1.0, link=0, does="rate 40 Mbit/s for 500 ms"),
-        PlannedEvent(at=1.7, link=1, does="down for 250 ms"),
+        PlannedEvent(at=1.0, link=0, action="bandwidth 40 Mbit/s for 500 ms"),
+        PlannedEvent(at=1.7, link=1, action="down for 250 ms"),
     )
     on = STAR.model_copy(update={"events": planned})
     record = run(engine_programs.through_events, on=on, compute=Constant(0.008))
-    assert [incident.what.split()[0] for incident in record.incidents] == ["slows", "rate", "down"]
+    assert [incident.what.split()[0] for incident in record.incidents] == ["slows", "bandwidth", "down"]
     first, second = record.results
     slow = [took for begun, took, _ in second if 0.5 < begun < 0.9]
     assert slow and min(slow) >= 0.08 and min(took for begun, took, _ in second if begun > 1.1) < 0.08
     assert min(took for _, took, _ in first) < 0.08, "only the device that the event names is slowed down"
     narrow = max(took for begun, _, took in first if 0.8 < begun < 1.45)
     assert narrow >= 0.15  # 1 MB at 40 Mbit/s takes 200 ms, less what the bucket held; else 20 ms
-    assert max(took for begun, _, took in first if begun > 1.4) >= 0.2, "nothing gets through while the wire is down"
+    assert max(took for begun, _, took in first if begun > 1.4) >= 0.2, "nothing gets through while the link is down"
 
 
 def test_a_lane_computes_on_its_own_account():
@@ -210,7 +210,7 @@ def test_eight_nodes_start_in_seconds_once_the_network_stands():
         ),
         ({}, STAR.model_copy(update={"events": (event(0.5, 0, "slows to 0.1"),)}), r"\(events\).*give a compute model"),
         ({}, STAR.model_copy(update={"events": (event(0.5, 0, "dies"),)}), '"dies", which engine emulated does not'),
-        ({}, cluster(Star(wire=Wire(rate="100 Gbit/s", latency="0 s"))), "builds links of"),
+        ({}, cluster(Star(link=Wire(bandwidth="100 Gbit/s", latency="0 s"))), "builds links of"),
         ({"start": "torchrun"}, cluster(INSIDE, devices=2), "a node of its own"),
     ],
 )

@@ -59,9 +59,9 @@ def once(station, network, source, target, size, folder):
 
 @pytest.mark.parametrize(("rate", "mtu"), [(100e6, "1500 B"), (400e6, "1500 B"), (200e6, None)])
 def test_a_stream_gets_the_goodput_of_its_wire(station, tmp_path, rate, mtu):
-    wire = Wire(rate=rate / 8, latency="0 s", mtu=mtu) if mtu else Wire(rate=rate / 8, latency="0 s")
+    wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=mtu) if mtu else Wire(bandwidth=rate / 8, latency="0 s")
     size = int(rate / 8 * 0.8)
-    got, carried = stream(station, build(station, Star(wire=wire), 2), 0, 1, size, tmp_path, wire.goodput)
+    got, carried = stream(station, build(station, Star(link=wire), 2), 0, 1, size, tmp_path, wire.goodput)
     assert got == pytest.approx(wire.goodput, rel=0.1)
     # The kernel's own count, headers included: 1514 bytes with an mtu of 1500 for 1448 of payload.
     with_headers = size * (1514 / 1448 if mtu else 9014 / 8948)
@@ -70,8 +70,8 @@ def test_a_stream_gets_the_goodput_of_its_wire(station, tmp_path, rate, mtu):
 
 
 def test_one_slow_way_of_one_wire(station, tmp_path):
-    slow = Overrides(wires=(WireOverride(node=1, direction="down", rate="20 Mbit/s"),))
-    network = build(station, Star(wire=Wire(rate="200 Mbit/s", latency="0 s")), 2, overrides=slow)
+    slow = Overrides(links=(WireOverride(node=1, direction="down", bandwidth="20 Mbit/s"),))
+    network = build(station, Star(link=Wire(bandwidth="200 Mbit/s", latency="0 s")), 2, overrides=slow)
     assert stream(station, network, 0, 1, 2_000_000, tmp_path, 2.5e6)[0] == pytest.approx(2.5e6, rel=0.1)
     assert stream(station, network, 1, 0, 15_000_000, tmp_path, 25e6)[0] == pytest.approx(25e6, rel=0.1)
 
@@ -79,7 +79,7 @@ def test_one_slow_way_of_one_wire(station, tmp_path):
 def test_a_matrix_has_a_rate_for_each_destination(station, tmp_path):
     rates = (("-", "200 Mbit/s", "50 Mbit/s"), ("20 Mbit/s", "-", "100 Mbit/s"), ("10 Mbit/s", "10 Mbit/s", "-"))
     latencies = (("-", "0 s", "0 s"), ("0 s", "-", "0 s"), ("0 s", "0 s", "-"))
-    network = build(station, Matrix(rate=rates, latency=latencies), 3, count=3)
+    network = build(station, Matrix(bandwidth=rates, latency=latencies), 3, count=3)
     for source, target, rate in ((0, 1, 25e6), (0, 2, 6.25e6), (1, 0, 2.5e6)):
         got, carried = stream(station, network, source, target, int(rate * 0.6), tmp_path, rate)
         assert got == pytest.approx(rate, rel=0.1)
@@ -88,8 +88,8 @@ def test_a_matrix_has_a_rate_for_each_destination(station, tmp_path):
 
 def test_an_oversubscribed_core_and_the_wires_inside_a_node(station, tmp_path):
     topology = TwoLevel(
-        wire=Wire(rate="200 Mbit/s", latency="0 s"),
-        inner=Wire(rate="100 Mbit/s", latency="0 s"),
+        link=Wire(bandwidth="200 Mbit/s", latency="0 s"),
+        intra_node=Wire(bandwidth="100 Mbit/s", latency="0 s"),
         nodes_per_switch=1,
         oversubscription=4,
     )
@@ -103,14 +103,14 @@ def test_an_oversubscribed_core_and_the_wires_inside_a_node(station, tmp_path):
 
 def test_a_service_at_the_switch_passes_one_wire(station, tmp_path):
     services = [ServicePlace("server", "switch")]
-    network = build(station, Star(wire=Wire(rate="100 Mbit/s", latency="0 s")), 2, services)
+    network = build(station, Star(link=Wire(bandwidth="100 Mbit/s", latency="0 s")), 2, services)
     got, carried = stream(station, network, 1, 2, 8_000_000, tmp_path, 12.5e6)
     assert got == pytest.approx(12.5e6, rel=0.1)
     assert carried["node-1.up"][0] == pytest.approx(8_000_000, rel=0.05)
 
 
 def test_delays_are_added_and_measured(station, tmp_path):
-    network = build(station, Star(wire=Wire(rate="100 Mbit/s", latency="4 ms")), 2)
+    network = build(station, Star(link=Wire(bandwidth="100 Mbit/s", latency="4 ms")), 2)
     assert network.info.delay_by in ("netem", "relay")
     ((_, _, asked, got),) = network.info.pings
     assert asked == 4e-3
@@ -121,21 +121,21 @@ def test_delays_are_added_and_measured(station, tmp_path):
 def test_each_pair_of_a_matrix_has_its_delay(station):
     latencies = (("-", "2 ms", "10 ms"), ("4 ms", "-", "20 ms"), ("10 ms", "20 ms", "-"))
     rates = (("-", "1 Gbit/s", "1 Gbit/s"),) * 1 + (("1 Gbit/s", "-", "1 Gbit/s"), ("1 Gbit/s", "1 Gbit/s", "-"))
-    pings = build(station, Matrix(rate=rates, latency=latencies), 3, count=3).info.pings
+    pings = build(station, Matrix(bandwidth=rates, latency=latencies), 3, count=3).info.pings
     assert {asked for _, _, asked, _ in pings} == {3e-3, 10e-3, 20e-3}
     for _, _, asked, got in pings:
         assert asked * 0.95 <= got.least <= asked * 1.1 + 0.5e-3
 
 
 def test_no_delay_is_added_to_what_the_path_takes_anyhow(station):
-    network = build(station, Star(wire=Wire(rate="1 Gbit/s", latency="50 us")), 2)
+    network = build(station, Star(link=Wire(bandwidth="1 Gbit/s", latency="50 us")), 2)
     assert network.info.delay_by == "nothing"
     assert network.info.pings[0][3].least < 1e-3
 
 
 def test_equal_plans_share_a_network(station):
-    first = build(station, Star(wire=Wire(rate="30 Mbit/s", latency="0 s")), 2)
-    again = build(station, Star(wire=Wire(rate="30 Mbit/s", latency="0 s")), 2)
+    first = build(station, Star(link=Wire(bandwidth="30 Mbit/s", latency="0 s")), 2)
+    again = build(station, Star(link=Wire(bandwidth="30 Mbit/s", latency="0 s")), 2)
     assert first.info.interfaces == again.info.interfaces
 
 
@@ -146,7 +146,7 @@ def test_two_stations_do_not_touch_each_other(monkeypatch, tmp_path):
     stations, got, interfaces = [Station(), Station()], {}, []
 
     def measure(where, rate):
-        network = build(where, Star(wire=Wire(rate=rate, latency="0 s")), 2)
+        network = build(where, Star(link=Wire(bandwidth=rate, latency="0 s")), 2)
         interfaces.append(network.info.interfaces)
         folder = tmp_path / str(rate)
         folder.mkdir()

@@ -15,7 +15,7 @@ from tests.engines.emulated.possible import cluster
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 
 UNEQUAL = cluster(
-    Star(wire=Wire(rate="100 Mbit/s", latency="50 us", mtu="1500 B")),
+    Star(link=Wire(bandwidth="100 Mbit/s", latency="50 us", mtu="1500 B")),
     count=3,
     overrides=Overrides(nodes=(NodeOverride(node=2, speed=0.5),)),
     flops=1e8,
@@ -44,6 +44,6 @@ def test_unequal_devices_hardly_wait_where_synchronous_ones_wait_for_the_slowest
     """A busy host makes all of it slower, so both run here, one after the other, and are compared."""
     (*waiting, _), samples = idle("synchronous", 4)
     assert min(waiting) > 0.3 and len(set(samples)) == 1
-    open_batches, samples = idle("abs_sgd:micro_batch=2,least=4", 5)
+    open_batches, samples = idle("abs_sgd:microbatch_size=2,min_microbatches=4", 5)
     assert max(open_batches) < min(waiting) / 3
     assert all(1.5 < samples[fast] / samples[2] < 2.5 for fast in (0, 1))

@@ -23,7 +23,7 @@ from tests.engines.emulated.possible import cluster, stand
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
-PLAN = make_plan(Placement(cluster(Star(wire=Wire(rate="100 Mbit/s", latency="1 ms"))), 3))
+PLAN = make_plan(Placement(cluster(Star(link=Wire(bandwidth="100 Mbit/s", latency="1 ms"))), 3))
 
 
 def until(condition, seconds=10.0):

@@ -66,7 +66,7 @@ def test_a_switch_sends_to_all_at_once_and_packets_of_one_length_come_together()
     assert record.results[:3] == [([(100, 1000), (2, 8)], 1.0)] * 3
     first, second = record.logs[3].ops
     assert (first.nbytes, first.messages, second.nbytes, second.messages) == (300_000, 300, 48, 6)
-    assert abs(first.done - 100_000 / RATE) < 1e-12, "each worker has a wire of its own"
+    assert abs(first.done - 100_000 / RATE) < 1e-12, "each worker has a link of its own"
 
 
 def test_what_is_sent_in_an_operation_is_counted_in_it():

@@ -33,13 +33,13 @@ from tests.engines.simulated.maxmin_reference import (
     scaled,
 )
 
-DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_rate=1.0, source="no device computes here")
+DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0, source="no device computes here")
 
 
 def topology_of(kind: Star | TwoLevel | Matrix, num_nodes: int, wires: tuple[WireOverride, ...] = ()) -> Topology:
     count = num_nodes if isinstance(kind, Matrix) else "any"
     group = NodeGroup(count=count, device=DEVICE)
-    cluster = Cluster(name="drawn", source="drawn", nodes=(group,), topology=kind, overrides=Overrides(wires=wires))
+    cluster = Cluster(name="drawn", source="drawn", nodes=(group,), topology=kind, overrides=Overrides(links=wires))
     return build(cluster, num_nodes)
 
 
@@ -51,25 +51,25 @@ def topologies(draw: st.DrawFn) -> Topology:
     """A star, a star of unequal wires, two levels with oversubscription, or a matrix."""
     match draw(st.sampled_from(["star", "unequal", "two levels", "matrix"])):
         case "star":
-            return topology_of(Star(wire=Wire(rate=draw(rates), latency=0.0)), draw(st.integers(2, 7)))
+            return topology_of(Star(link=Wire(bandwidth=draw(rates), latency=0.0)), draw(st.integers(2, 7)))
         case "unequal":
             num_nodes = draw(st.integers(2, 6))
             wires = tuple(
-                WireOverride(node=node, direction=way, rate=draw(rates))
+                WireOverride(node=node, direction=way, bandwidth=draw(rates))
                 for node in range(num_nodes)
                 for way in ("up", "down")
             )
-            return topology_of(Star(wire=Wire(rate=1.0, latency=0.0)), num_nodes, wires)
+            return topology_of(Star(link=Wire(bandwidth=1.0, latency=0.0)), num_nodes, wires)
         case "two levels":
             per_leaf, leaves, over = draw(st.integers(1, 3)), draw(st.integers(2, 3)), draw(st.floats(1.0, 6.0))
-            wire = Wire(rate=draw(rates), latency=0.0)
-            kind = TwoLevel(wire=wire, nodes_per_switch=per_leaf, oversubscription=over)
+            wire = Wire(bandwidth=draw(rates), latency=0.0)
+            kind = TwoLevel(link=wire, nodes_per_switch=per_leaf, oversubscription=over)
             return topology_of(kind, per_leaf * leaves)
         case _:
             n = draw(st.integers(2, 4))
             table = [[None if i == j else draw(rates) for j in range(n)] for i in range(n)]
             nothing = [[None if i == j else 0.0 for j in range(n)] for i in range(n)]
-            return topology_of(Matrix(rate=table, latency=nothing), n)
+            return topology_of(Matrix(bandwidth=table, latency=nothing), n)
 
 
 @st.composite

@@ -40,7 +40,7 @@ def sending(ctx):
 
 
 def test_a_device_slows_down_for_a_while_and_the_others_do_not():
-    event = PlannedEvent(at=0.25, node="node-1", does="slows to 0.5 for 0.4 s")
+    event = PlannedEvent(at=0.25, node="node-1", action="slows to 0.5 for 0.4 s")
     first, second = simulated(computing, event, compute=Constant(0.1)).results
     assert first == [0.1] * 10
     # They begin at 0.1, 0.2 | 0.3, 0.5 | 0.7, ...: those that begin between 0.25 and 0.65 take twice as long.
@@ -48,7 +48,10 @@ def test_a_device_slows_down_for_a_while_and_the_others_do_not():
 
 
 def test_of_two_slowdowns_the_stronger_counts():
-    events = [PlannedEvent(at=0.15, node=0, does="slows to 0.5"), PlannedEvent(at=0.35, node=0, does="slows to 0.25")]
+    events = [
+        PlannedEvent(at=0.15, node=0, action="slows to 0.5"),
+        PlannedEvent(at=0.35, node=0, action="slows to 0.25"),
+    ]
     times = simulated(computing, *events, workers=1, compute=Constant(0.1)).results[0]
     assert times == [0.1, 0.2] + [0.4] * 8
 
@@ -57,22 +60,22 @@ def test_of_two_slowdowns_the_stronger_counts():
     ("does", "seconds"),
     [
         ("down for 5 s", 6.0),  # what is on the wire waits
-        ("rate 500 Mbit/s", 1.5),  # the first half at full rate, the second at half of it
-        ("rate 500 Mbit/s for 0.5 s", 1.25),
+        ("bandwidth 500 Mbit/s", 1.5),  # the first half at full rate, the second at half of it
+        ("bandwidth 500 Mbit/s for 0.5 s", 1.25),
     ],
 )
 def test_a_wire_is_down_or_slow(does, seconds):
-    sent, received = simulated(sending, PlannedEvent(at=0.5, link="node-0", does=does)).results
+    sent, received = simulated(sending, PlannedEvent(at=0.5, link="node-0", action=does)).results
     assert sent == pytest.approx(seconds, rel=1e-9)
     assert received == pytest.approx(seconds + 50e-6, rel=1e-9)
 
 
 def test_one_way_of_a_wire_may_be_down():
-    assert simulated(sending, PlannedEvent(at=0.5, link="node-0.down", does="down for 5 s")).results[0] == 1.0
+    assert simulated(sending, PlannedEvent(at=0.5, link="node-0.down", action="down for 5 s")).results[0] == 1.0
 
 
 def test_losses_slow_a_wire_as_they_slow_tcp():
-    sent, _ = simulated(sending, PlannedEvent(at=0.0, link="node-1", does="loses 4 %")).results
+    sent, _ = simulated(sending, PlannedEvent(at=0.0, link="node-1", action="loses 4 %")).results
     one_connection = 1448 / 100e-6 * (1.5 / 0.04) ** 0.5
     assert sent == pytest.approx(SECOND / (0.96 * one_connection), rel=1e-9)
 
@@ -85,7 +88,7 @@ def test_datagrams_over_a_lossy_wire_are_lost():
             return endpoint.reliable
         return sum(len(batch) for batch in endpoint.receive())
 
-    reliable, arrived = simulated(main, PlannedEvent(at=0.0, link="node-1", does="loses 10 %")).results
+    reliable, arrived = simulated(main, PlannedEvent(at=0.0, link="node-1", action="loses 10 %")).results
     assert not reliable
     assert arrived == pytest.approx(9000, abs=150)  # five standard deviations
     assert simulated(main).results == [True, 10_000]
@@ -96,7 +99,7 @@ def test_a_standstill_is_one_although_events_are_still_to_come():
         if ctx.rank == 0:
             dist.recv(torch.empty(1), 1)
 
-    event = PlannedEvent(every=1.0, link="all", does="rate 500 Mbit/s for 1 ms")
+    event = PlannedEvent(every=1.0, link="all", action="bandwidth 500 Mbit/s for 1 ms")
     with pytest.raises(RankFailed, match=r"rank 1 ended while others wait for it \(t = 0 s\)"):
         simulated(main, event)
 
@@ -112,8 +115,8 @@ torch.ones(1).add_(1)
 
 def test_a_script_meets_them_too(simulate):
     events = (
-        PlannedEvent(at=0.0, link="node-0", does="rate 500 Mbit/s"),
-        PlannedEvent(at=0.0, node="node-1", does="slows to 0.5"),
+        PlannedEvent(at=0.0, link="node-0", action="bandwidth 500 Mbit/s"),
+        PlannedEvent(at=0.0, node="node-1", action="slows to 0.5"),
     )
     record = simulate(SCRIPT, cluster=CLUSTER.model_copy(update={"events": events}), compute=Constant(0.1))
     # 0.2 s on the wire and two operations of 0.1 s, which take twice as long on the second machine.

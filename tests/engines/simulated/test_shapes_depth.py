@@ -35,19 +35,19 @@ source = "chosen"
 name = "old"
 count = 2
 devices_per_node = 2
-device = { name = "old", memory = "16 GiB", memory_rate = "300 GB/s", flops = { fp32 = "5 TFLOP/s" }, source = "-" }
+device = {name = "old", memory = "16 GiB", memory_bandwidth = "300 GB/s", flops = {fp32 = "5 TFLOP/s"}, source = "-"}
 [[nodes]]
 name = "new"
 count = 8
-device = { name = "new", memory = "16 GiB", memory_rate = "900 GB/s", flops = { fp32 = "15 TFLOP/s" }, source = "-" }
+device = {name = "new", memory = "16 GiB", memory_bandwidth = "900 GB/s", flops = {fp32 = "15 TFLOP/s"}, source = "-"}
 """
 TWO_LEVEL = NODES + (
-    '[topology]\nkind = "two_level"\nwire = { rate = "10 Gbit/s", latency = "20 us" }\nnodes_per_switch = 2\n'
-    'inner = { rate = "80 Gbit/s", latency = "3 us" }\noversubscription = 2\ncore_latency = "30 us"\n'
+    '[topology]\nkind = "two_level"\nlink = { bandwidth = "10 Gbit/s", latency = "20 us" }\nnodes_per_switch = 2\n'
+    'intra_node = { bandwidth = "80 Gbit/s", latency = "3 us" }\noversubscription = 2\ncore_latency = "30 us"\n'
 )
 UNEVEN = NODES + (
-    '[topology]\nkind = "star"\nwire = { rate = "10 Gbit/s", latency = "20 us" }\n'
-    'inner = { rate = "80 Gbit/s", latency = "3 us" }\n'
+    '[topology]\nkind = "star"\nlink = { bandwidth = "10 Gbit/s", latency = "20 us" }\n'
+    'intra_node = { bandwidth = "80 Gbit/s", latency = "3 us" }\n'
     "[[overrides.nodes]]\nnode = 'all'\njitter = 0.2\n"
     "[[overrides.nodes]]\nnode = 1\nspeed = 0.3\nstraggler = { probability = 0.5, factor = 3 }\n"
 )

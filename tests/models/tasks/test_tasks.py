@@ -62,7 +62,7 @@ def test_own_task_that_cannot_be_used(name, error, words, workdir):
 
 
 def test_settings_stand_behind_a_tasks_name():
-    task = get_task("digits:hidden=1536")
+    task = get_task("digits:hidden_size=1536")
     assert sum(p.numel() for p in task.model(0).parameters()) == 4_810 + 523 * 1536
     assert get_task("packages-text:sparse=true") == PackagesText(sparse=True)
     assert pickle.loads(pickle.dumps(task)) == task
@@ -71,13 +71,13 @@ def test_settings_stand_behind_a_tasks_name():
 @pytest.mark.parametrize(
     ("name", "error", "words"),
     [
-        ("digits:hiden=3", UnknownName, "did you mean 'hidden'"),
-        ("digits:hidden=wide", TaskError, "a whole number"),
-        ("digits:hidden=0", TaskError, "1 or more"),
+        ("digits:hiden_size=3", UnknownName, "did you mean 'hidden_size'"),
+        ("digits:hidden_size=wide", TaskError, "an integer"),
+        ("digits:hidden_size=0", TaskError, "1 or more"),
         ("digits:hidden", TaskError, "key=value"),
-        ("digits:hidden=1,hidden=2", TaskError, "given twice"),
+        ("digits:hidden_size=1,hidden_size=2", TaskError, "given twice"),
         ("packages-text:sparse=1", TaskError, "true or false"),
-        ("characters:width=3", UnknownName, "setting of task 'characters'"),
+        ("characters:width=3", UnknownName, "option of task 'characters'"),
     ],
 )
 def test_settings_that_cannot_be(name, error, words):

@@ -92,7 +92,9 @@ def test_charges_and_gradients_come_in_order():
 
 
 def test_a_step_costs_what_the_closed_form_says():
-    device = Device(name="d", flops={"fp32": 7.0}, memory=1, memory_rate=3.0, launch_overhead=0.25, source="chosen")
+    device = Device(
+        name="d", flops={"fp32": 7.0}, memory=1, memory_bandwidth=3.0, launch_overhead=0.25, source="chosen"
+    )
     events, _ = events_of_a_step(WorkloadTask(WORKLOAD), num_workers=3, batch=8)
     charged = sum(Roofline().seconds(event, device) for event in events if not isinstance(event, str))
     # The parameter that takes no part has no gradient, so it is not updated.

@@ -14,8 +14,8 @@ def parts(name):
     preset = PRESETS[name]
     own = {key: value[0] if isinstance(value, tuple) else value for key, value in preset.settings.items()}
     own.pop("skew", None)
-    if "depth" in own:
-        own["depth"] = 8
+    if "num_layers" in own:
+        own["num_layers"] = 8
     with torch.device("meta"):
         module, example = preset.model(**own), preset.example(**own)
     return module, module_parts(module, example if isinstance(example, tuple) else (example,))

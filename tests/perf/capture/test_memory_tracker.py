@@ -41,7 +41,9 @@ def test_gradients_that_have_moved_are_left_out():
 
 def test_of_each_layer():
     """What is held while it runs; the fullest of all is the fullest moment of the step."""
-    workload = trace_step(gpt2(GPT2Size(width=16, depth=2, num_heads=2, length=8)), words, name="made", source="here")
+    workload = trace_step(
+        gpt2(GPT2Size(hidden_size=16, num_layers=2, num_heads=2, seq_len=8)), words, name="made", source="here"
+    )
     layers, memory = [layer for layer in workload.layers if layer.forward_held], workload.memory
     for samples in (1, 50):
         assert max(highest(layer.forward_held, samples) for layer in layers) == highest(memory.forward, samples)
@@ -103,7 +105,7 @@ def spoken(model, samples):
 
 
 def language_model():
-    return gpt2(GPT2Size(width=32, depth=2, num_heads=2, vocabulary=64, length=16, dropout=0.1))
+    return gpt2(GPT2Size(hidden_size=32, num_layers=2, num_heads=2, vocab_size=64, seq_len=16, dropout=0.1))
 
 
 @pytest.mark.parametrize("samples", [1, 3, 40])

@@ -69,7 +69,7 @@ def told(kind):
 def test_a_branch_on_values(kind):
     assert told(kind) == (
         '"if x.sum() > 0:" decides by the values of a tensor, and a traced step has shapes only; '
-        "use torch.where, or give the branch as a setting"
+        "use torch.where, or give the branch as an option"
     )
 
 

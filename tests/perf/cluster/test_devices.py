@@ -13,7 +13,7 @@ count = 2
 device = DEVICE
 [topology]
 kind = "star"
-wire = { rate = "25 Gbit/s", latency = "50 us" }
+link = { bandwidth = "25 Gbit/s", latency = "50 us" }
 """
 # cores, boost clock in GHz, from the specification tables of the chips: fp32 = cores * clock * 2.
 CHIPS = {
@@ -68,17 +68,19 @@ def test_a_cluster_file_names_a_device():
 
 def test_a_cluster_file_names_a_file_of_a_device(tmp_path):
     file = tmp_path / "gpu.toml"
-    content = 'name = "g"\nmemory = "1 GiB"\nmemory_rate = "1 GB/s"\nsource = "-"\nflops = { fp32 = "1 TFLOP/s" }\n'
+    content = (
+        'name = "g"\nmemory = "1 GiB"\nmemory_bandwidth = "1 GB/s"\nsource = "-"\nflops = { fp32 = "1 TFLOP/s" }\n'
+    )
     file.write_text(content + 'power = "9 W"\nidle_power = "2 W"\n', encoding="utf-8")
     device = parse_cluster(CLUSTER.replace("DEVICE", f"'{file}'")).nodes[0].device
     assert (device.flops_of("fp32"), device.power, device.idle_power) == (1e12, 9, 2)
-    file.write_text(content.replace("memory_rate", "memry_rate"), encoding="utf-8")
+    file.write_text(content.replace("memory_bandwidth", "memry_bandwidth"), encoding="utf-8")
     with pytest.raises(ClusterError) as caught:
         load_device(file)
     assert str(caught.value).split("\n")[1:] == [
-        "  memory_rate: missing; this key must be given",
-        "  memry_rate: unknown key (did you mean 'memory_rate'?); "
-        "known here: compute_capability, flops, idle_power, launch_overhead, memory, memory_rate, "
+        "  memory_bandwidth: missing; this key must be given",
+        "  memry_bandwidth: unknown key (did you mean 'memory_bandwidth'?); "
+        "known here: compute_capability, flops, idle_power, launch_overhead, memory, memory_bandwidth, "
         "multiprocessors, name, power, source",
     ]
     with pytest.raises(ClusterError, match=r"nodes\[0\].device: .*gpu.toml describes no device"):

@@ -29,7 +29,7 @@ def with_event(*lines):
         ("down for 5 s", Action("down", lasts=5.0)),
         ("loses 1 %", Action("loses", 0.01)),
         ("loses 0.5% for 1 min", Action("loses", 0.005, 60.0)),
-        ("rate 200 Mbit/s", Action("rate", 25e6)),
+        ("bandwidth 200 Mbit/s", Action("bandwidth", 25e6)),
     ],
 )
 def test_an_action_reads_as_a_phrase_and_comes_back(text, action):
@@ -46,8 +46,8 @@ def test_an_action_reads_as_a_phrase_and_comes_back(text, action):
         ("down", 'say for how long, like "down for 5 s"'),
         ("joins for 5 s", "a machine that joins stays"),
         ("loses 100 %", "below 100 %"),
-        ("rate 0 Mbit/s", 'is "down for" a time'),
-        ("rate 200", "bare number"),
+        ("bandwidth 0 Mbit/s", 'is "down for" a time'),
+        ("bandwidth 200", "bare number"),
         ("dies for 5", "bare number"),
         ("dies for 0 s", "has no duration"),
         (7, "7 is not an event"),
@@ -60,14 +60,14 @@ def test_what_cannot_happen_is_refused(text, words):
 
 
 def test_a_duration_may_be_a_key_of_its_own():
-    (event,) = with_event('at = "90 s"', 'node = "node-3"', 'does = "slows to 0.3"', 'for = "10 s"').events
-    assert event == PlannedEvent(at=90.0, node="node-3", does="slows to 0.3 for 10 s")
+    (event,) = with_event('at = "90 s"', 'node = "node-3"', 'action = "slows to 0.3"', 'for = "10 s"').events
+    assert event == PlannedEvent(at=90.0, node="node-3", action="slows to 0.3 for 10 s")
 
 
 def test_a_file_with_events_comes_back_equal():
     text = FILE + (
-        '\n[[events]]\nevery = "20 min"\nnode = "all"\ndoes = "dies for 1 h"\n'
-        '\n[[events]]\nat = "1 s"\nlink = "node-2.up"\ndoes = "loses 1.5 %"\n[recovery]\ndetect = "1 s"\n'
+        '\n[[events]]\nevery = "20 min"\nnode = "all"\naction = "dies for 1 h"\n'
+        '\n[[events]]\nat = "1 s"\nlink = "node-2.up"\naction = "loses 1.5 %"\n[recovery]\ndetect = "1 s"\n'
     )
     cluster = parse_cluster("event_time_scale = 3600.0\n" + text)
     assert (cluster.recovery.detect, cluster.recovery.restart, cluster.event_time_scale) == (1.0, 60.0, 3600.0)
@@ -78,17 +78,17 @@ def test_a_file_with_events_comes_back_equal():
 @pytest.mark.parametrize(
     ("lines", "words"),
     [
-        (['node = "node-3"', 'does = "dies"'], "say when: give either `at`"),
-        (['at = "1 s"', 'every = "1 s"', 'node = "node-3"', 'does = "dies"'], "say when: give either `at`"),
-        (['every = "0 s"', 'node = "node-3"', 'does = "dies"'], "`every` must be above zero"),
-        (['at = "1 s"', 'does = "dies"'], "say what it happens to"),
-        (['at = "1 s"', 'link = "node-3"', 'does = "dies"'], "'dies' happens to a `node`, and a `link` is given"),
-        (['at = "1 s"', 'node = "node-3"', 'does = "loses 1 %"'], "happens to a `link`, and a `node` is given"),
-        (['every = "1 s"', 'node = "node-3"', 'does = "joins"'], "a machine joins once"),
-        (['at = "1 s"', 'node = "noode-3"', 'does = "dies"'], "events[0].node: no node of cluster 'ethernet-1g'"),
-        (['at = "1 s"', 'link = "node-3.left"', 'does = "loses 1 %"'], "events[0].link: no node of cluster"),
-        (['at = "1 s"', "node = 1", 'does = "dies for 1 s"', 'for = "2 s"'], "has two durations"),
-        (['att = "1 s"', "node = 1", 'does = "dies"'], "unknown key (did you mean 'at'?)"),
+        (['node = "node-3"', 'action = "dies"'], "say when: give either `at`"),
+        (['at = "1 s"', 'every = "1 s"', 'node = "node-3"', 'action = "dies"'], "say when: give either `at`"),
+        (['every = "0 s"', 'node = "node-3"', 'action = "dies"'], "`every` must be above zero"),
+        (['at = "1 s"', 'action = "dies"'], "say what it happens to"),
+        (['at = "1 s"', 'link = "node-3"', 'action = "dies"'], "'dies' happens to a `node`, and a `link` is given"),
+        (['at = "1 s"', 'node = "node-3"', 'action = "loses 1 %"'], "happens to a `link`, and a `node` is given"),
+        (['every = "1 s"', 'node = "node-3"', 'action = "joins"'], "a machine joins once"),
+        (['at = "1 s"', 'node = "noode-3"', 'action = "dies"'], "events[0].node: no node of cluster 'ethernet-1g'"),
+        (['at = "1 s"', 'link = "node-3.left"', 'action = "loses 1 %"'], "events[0].link: no node of cluster"),
+        (['at = "1 s"', "node = 1", 'action = "dies for 1 s"', 'for = "2 s"'], "has two durations"),
+        (['att = "1 s"', "node = 1", 'action = "dies"'], "unknown key (did you mean 'at'?)"),
     ],
 )
 def test_a_wrong_event_is_told_with_its_place(lines, words):
@@ -100,7 +100,7 @@ def test_a_wrong_event_is_told_with_its_place(lines, words):
 
 def names(cluster, link, links, num_nodes=4):
     """For each wire that `link` names: which of the links are its."""
-    event = PlannedEvent(at=0.0, link=link, does="loses 1 %")
+    event = PlannedEvent(at=0.0, link=link, action="loses 1 %")
     return [[name for name in links if target.links.fullmatch(name)] for target in targets(cluster, event, num_nodes)]
 
 
@@ -120,7 +120,7 @@ def test_a_link_is_a_machine_s_wire_or_one_way_of_it():
 
 
 def test_machines_that_a_run_does_not_use_are_left_alone():
-    event = PlannedEvent(at=0.0, node="node-7", does="dies")
+    event = PlannedEvent(at=0.0, node="node-7", action="dies")
     assert [t.name for t in targets(load_cluster("ethernet-1g"), event, 8)] == ["node-7"]
     assert not [*targets(load_cluster("ethernet-1g"), event, 4)]
-    assert math.isinf(event.does.lasts)
+    assert math.isinf(event.action.lasts)

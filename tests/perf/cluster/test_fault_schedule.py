@@ -15,7 +15,7 @@ def timetable(*events, seed=0, scale=1.0, num_nodes=4):
 
 
 def test_a_fixed_event_happens_once_to_each_machine():
-    found = timetable(PlannedEvent(at=90.0, node="all", does="slows to 0.3 for 10 s"), scale=10.0)
+    found = timetable(PlannedEvent(at=90.0, node="all", action="slows to 0.3 for 10 s"), scale=10.0)
     assert [(one.time, one.until, one.target.name) for one in found.happened(inf)] == [
         (9.0, 10.0, f"node-{node}") for node in range(4)
     ]
@@ -23,7 +23,7 @@ def test_a_fixed_event_happens_once_to_each_machine():
 
 
 def test_random_events_have_the_mean_that_was_asked_for_and_follow_the_seed():
-    event = PlannedEvent(every=20.0, node="node-1", does="slows to 0.5 for 5 s")
+    event = PlannedEvent(every=20.0, node="node-1", action="slows to 0.5 for 5 s")
     found = list(itertools.islice(timetable(event).slowdowns(1), 4000))
     gaps = [after.time - before.until for before, after in itertools.pairwise(found)]
     # The mean of 4000 exponential times of mean 20 lies within 20 (1 +- 4 / sqrt(4000)) with p > 0.9999.
@@ -34,18 +34,18 @@ def test_random_events_have_the_mean_that_was_asked_for_and_follow_the_seed():
 
 
 def test_each_machine_draws_times_of_its_own():
-    found = timetable(PlannedEvent(every=20.0, node="all", does="slows to 0.5 for 1 s"))
+    found = timetable(PlannedEvent(every=20.0, node="all", action="slows to 0.5 for 1 s"))
     assert len({next(found.slowdowns(node)).time for node in range(4)}) == 4
 
 
 def test_machines_go_and_come():
     found = timetable(
-        PlannedEvent(at=10.0, node="node-1", does="dies for 5 s"),
-        PlannedEvent(at=12.0, node="node-1", does="dies"),  # it is dead already
-        PlannedEvent(at=11.0, node="node-3", does="joins"),
-        PlannedEvent(at=20.0, node="node-0", does="leaves"),
-        PlannedEvent(at=30.0, node="node-0", does="joins"),
-        PlannedEvent(at=31.0, node="node-0", does="joins"),  # it is there already
+        PlannedEvent(at=10.0, node="node-1", action="dies for 5 s"),
+        PlannedEvent(at=12.0, node="node-1", action="dies"),  # it is dead already
+        PlannedEvent(at=11.0, node="node-3", action="joins"),
+        PlannedEvent(at=20.0, node="node-0", action="leaves"),
+        PlannedEvent(at=30.0, node="node-0", action="joins"),
+        PlannedEvent(at=31.0, node="node-0", action="joins"),  # it is there already
     )
     assert found.changes_membership
     assert found.away_at_start() == {3}
@@ -59,7 +59,7 @@ def test_machines_go_and_come():
 
 
 def test_a_machine_that_died_for_good_draws_no_more():
-    found = timetable(PlannedEvent(every=10.0, node="all", does="dies"))
+    found = timetable(PlannedEvent(every=10.0, node="all", action="dies"))
     assert sorted(change.node for change in found.changes()) == [0, 1, 2, 3]
 
 

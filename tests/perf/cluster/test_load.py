@@ -15,13 +15,13 @@ name = "pair"
 source = "chosen"
 [[nodes]]
 count = 2
-device = { name = "d", memory = "16 GiB", memory_rate = "900 GB/s", flops = { fp32 = "15.7 TFLOP/s" }, source = "-" }
+device = {name = "d", memory = "16 GiB", memory_bandwidth = "900 GB/s", flops = { fp32 = "15.7 TFLOP/s" }, source = "-"}
 [topology]
 kind = "star"
-wire = { rate = "25 Gbit/s", latency = "50 us" }
+link = { bandwidth = "25 Gbit/s", latency = "50 us" }
 """
 MATRIX = GOOD.split("[topology]")[0] + (
-    '[topology]\nkind = "matrix"\nrate = [["-", "1 Gbit/s"], ["2 Gbit/s", "-"]]\n'
+    '[topology]\nkind = "matrix"\nbandwidth = [["-", "1 Gbit/s"], ["2 Gbit/s", "-"]]\n'
     'latency = [["-", "3 ms"], ["4 ms", "-"]]\n'
 )
 
@@ -44,8 +44,8 @@ def test_good_file():
     cluster = parse_cluster(GOOD)
     assert cluster.num_nodes == 2
     assert cluster.nodes[0].device.flops == {"fp32": 15.7e12}
-    assert cluster.topology.wire.goodput == 3.125e9
-    assert parse_cluster(MATRIX).topology.rate == ((None, 125e6), (250e6, None))
+    assert cluster.topology.link.goodput == 3.125e9
+    assert parse_cluster(MATRIX).topology.bandwidth == ((None, 125e6), (250e6, None))
 
 
 @pytest.mark.parametrize("preset", list_presets(), ids=lambda preset: preset.name)
@@ -81,7 +81,7 @@ def test_the_presets_there_are():
 
 @pytest.mark.parametrize("gigabits", [1, 10, 25, 100])
 def test_ethernet_presets_are_textbook_wires(gigabits):
-    wire = load_cluster(f"ethernet-{gigabits}g").topology.wire
+    wire = load_cluster(f"ethernet-{gigabits}g").topology.link
     assert (wire.goodput, wire.latency) == (gigabits * 125e6, 50e-6)
 
 
@@ -110,26 +110,27 @@ def test_what_is_no_toml():
 def test_unknown_keys_name_the_nearest_where_they_stand():
     assert only(GOOD.replace("source =", "memry = 1, source =").replace("memry = 1, ", "", 1)) == (
         "nodes[0].device.memry: unknown key (did you mean 'memory'?); "
-        "known here: compute_capability, flops, idle_power, launch_overhead, memory, memory_rate, "
+        "known here: compute_capability, flops, idle_power, launch_overhead, memory, memory_bandwidth, "
         "multiprocessors, name, power, source"
     )
     assert only("sumary = 'x'\n" + GOOD).startswith(
-        "sumary: unknown key (did you mean 'summary'?); known here: arrivals, collectives, event_time_scale, events,"
+        "sumary: unknown key (did you mean 'summary'?); known here: arrival_rate, batch_split, collectives,"
     )
     assert only(GOOD.replace("latency", "mtuu = 1, latency")).startswith(
-        "topology.wire.mtuu: unknown key (did you mean 'mtu'?)"
+        "topology.link.mtuu: unknown key (did you mean 'mtu'?)"
     )
     assert only(GOOD + "core_latency = '1 us'").startswith(
-        "topology.core_latency: unknown key; known here: cards, inner, inner_pair, kind, wire"
+        "topology.core_latency: unknown key; known here: intra_node, intra_node_pair_bandwidth, kind, link, "
+        "link_per, nics"
     )
 
 
 def test_bare_numbers_are_refused_in_files_only():
     assert only(GOOD.replace('"50 us"', "50e-6")) == (
-        "topology.wire.latency: 5e-05 is a bare number: which unit? "
+        "topology.link.latency: 5e-05 is a bare number: which unit? "
         'Write a time as text with a unit, like "50 us"; case matters.'
     )
-    assert "topology.rate[0][1]: 3 is a bare number" in only(MATRIX.replace('"1 Gbit/s"', "3"))
+    assert "topology.bandwidth[0][1]: 3 is a bare number" in only(MATRIX.replace('"1 Gbit/s"', "3"))
     data = parse_cluster(GOOD).model_dump()
     assert Cluster.model_validate(data) == parse_cluster(GOOD)
 
@@ -137,10 +138,10 @@ def test_bare_numbers_are_refused_in_files_only():
 def test_all_problems_are_listed():
     text = GOOD.replace('"25 Gbit/s"', '"25 Gbps"').replace("count = 2", "count = 0").replace('name = "pair"', "")
     problems = refused(text)
-    assert [problem.split(":")[0] for problem in problems] == ["name", "nodes[0].count", "topology.wire.rate"]
+    assert [problem.split(":")[0] for problem in problems] == ["name", "nodes[0].count", "topology.link.bandwidth"]
     assert problems[0] == "name: missing; this key must be given"
     assert problems[1].endswith(
-        '0 is not a count; give a whole number, 1 to 2,147,483,647, or "any" (as many as a run needs)'
+        '0 is not a count; give an integer, 1 to 2,147,483,647, or "any" (as many as a run needs)'
     )
     assert "'25 Gbps' has the unknown unit 'Gbps'. Nearest: 'GB/s'" in problems[2]
 
@@ -148,8 +149,12 @@ def test_all_problems_are_listed():
 @pytest.mark.parametrize(
     ("old", "new", "problem"),
     [
-        ('"25 Gbit/s"', '"0 Gbit/s"', "topology.wire.rate: '0 Gbit/s' means an unreachable peer, zero bandwidth; give"),
-        ('"25 Gbit/s"', '"-1 Gbit/s"', "topology.wire.rate: '-1 Gbit/s' is negative; a rate is zero or more."),
+        (
+            '"25 Gbit/s"',
+            '"0 Gbit/s"',
+            "topology.link.bandwidth: '0 Gbit/s' means an unreachable peer, zero bandwidth; give",
+        ),
+        ('"25 Gbit/s"', '"-1 Gbit/s"', "topology.link.bandwidth: '-1 Gbit/s' is negative; a rate is zero or more."),
         ('"16 GiB"', '"0 B"', "nodes[0].device.memory: '0 B' means room for nothing"),
         (
             '"star"',
@@ -161,15 +166,23 @@ def test_all_problems_are_listed():
         ('{ fp32 = "15.7 TFLOP/s" }', "{}", "nodes[0].device.flops: is empty; give at least one"),
         ('"pair"', '"my pair"', "name: 'my pair' is not a valid name; use letters, digits"),
         ("count = 2", "count = 2\ndevices_per_node = 0", "nodes[0].devices_per_node: input should be greater than 0"),
-        ("count = 2", "count = 2\ndevices_per_node = 4", "topology.inner: missing; nodes[0] has 4 devices per node"),
-        ('"50 us"', '"50 us", header = "40 B"', "topology.wire: `header` and `framing` count only with an `mtu`"),
-        ('"50 us"', '"50 us", mtu = "52 B"', "topology.wire: a header of 52 B leaves no payload in an mtu of 52 B"),
+        (
+            "count = 2",
+            "count = 2\ndevices_per_node = 4",
+            "topology.intra_node: missing; nodes[0] has 4 devices per node",
+        ),
+        ('"50 us"', '"50 us", header = "40 B"', "topology.link: `header` and `framing` count only with an `mtu`"),
+        ('"50 us"', '"50 us", mtu = "52 B"', "topology.link: a header of 52 B leaves no payload in an mtu of 52 B"),
         ('"star"', '"two_level"\noversubscription = 2.0', "topology: `oversubscription` and `core_latency` need"),
         ("count = 2", 'count = 2\nname = "all"', "nodes[0].name: 'all' is taken"),
-        ('"star"', '"star"\ncards = 2', "topology.cards: 2 cards cannot serve the 1 device(s) of a node of nodes[0]"),
-        ('"star"', '"star"\ncards = 1\nwire_per = "device"', 'topology: `cards` and `wire_per = "device"` both say'),
-        ('"star"', '"star"\ninner_pair = "25 GB/s"', "topology: `inner_pair` needs `inner`"),
-        ('"50 us"', '"50 us", transport = { name = "TCP" }', "topology.wire.transport.source: missing"),
+        ('"star"', '"star"\nnics = 2', "topology.nics: 2 NICs cannot serve the 1 device(s) of a node of nodes[0]"),
+        ('"star"', '"star"\nnics = 1\nlink_per = "device"', 'topology: `nics` and `link_per = "device"` both say'),
+        (
+            '"star"',
+            '"star"\nintra_node_pair_bandwidth = "25 GB/s"',
+            "topology: `intra_node_pair_bandwidth` needs `intra_node`",
+        ),
+        ('"50 us"', '"50 us", transport = { name = "TCP" }', "topology.link.transport.source: missing"),
     ],
 )
 def test_what_is_wrong_with_a_value(old, new, problem):
@@ -179,11 +192,23 @@ def test_what_is_wrong_with_a_value(old, new, problem):
 @pytest.mark.parametrize(
     ("old", "new", "problem"),
     [
-        ('[["-", "1 Gbit/s"],', '[["-", "-"],', "topology: rate[0][1] is an unreachable peer, zero bandwidth"),
-        ('[["-", "1 Gbit/s"],', '[["1 bit/s", "1 Gbit/s"],', "topology: rate[0][0] is the way of a node to itself"),
-        ('["4 ms", "-"]', '["4 ms"]', "topology: `latency` must be square and as large as `rate` (2)"),
-        ("count = 2", "count = 3", "topology.rate: has 2 rows, but there are 3 nodes; a matrix has one row per node"),
-        ("count = 2", 'count = "any"', 'topology.rate: has 2 rows, but there are any number of nodes (count = "any")'),
+        ('[["-", "1 Gbit/s"],', '[["-", "-"],', "topology: bandwidth[0][1] is an unreachable peer, zero bandwidth"),
+        (
+            '[["-", "1 Gbit/s"],',
+            '[["1 bit/s", "1 Gbit/s"],',
+            "topology: bandwidth[0][0] is the way of a node to itself",
+        ),
+        ('["4 ms", "-"]', '["4 ms"]', "topology: `latency` must be square and as large as `bandwidth` (2)"),
+        (
+            "count = 2",
+            "count = 3",
+            "topology.bandwidth: has 2 rows, but there are 3 nodes; give one row per node",
+        ),
+        (
+            "count = 2",
+            'count = "any"',
+            'topology.bandwidth: has 2 rows, but there are any number of nodes (count = "any")',
+        ),
     ],
 )
 def test_what_is_wrong_with_a_matrix(old, new, problem):
@@ -214,15 +239,15 @@ def test_empty_and_misplaced_groups():
         ("nodes]]\nnode = 1\nspeed = 0", "overrides.nodes[0].speed: input should be greater than 0; given: 0"),
         (
             "pairs]]\npair = [0, 1]",
-            "overrides.pairs: only a matrix has a wire per pair of nodes; use `overrides.wires`",
+            "overrides.pairs: only a matrix has a link per pair of nodes; use `overrides.links`",
         ),
-        ('wires]]\nnode = 0\nrate = "0 B/s"', "overrides.wires[0].rate: '0 B/s' means an unreachable peer"),
+        ('links]]\nnode = 0\nbandwidth = "0 B/s"', "overrides.links[0].bandwidth: '0 B/s' means an unreachable peer"),
         (
-            "wires]]\nnode = 0\ndirection = 'left'",
-            "overrides.wires[0].direction: 'left' is not known here; give one of",
+            "links]]\nnode = 0\ndirection = 'left'",
+            "overrides.links[0].direction: 'left' is not known here; give one of",
         ),
         ("nodes]]\nnode = 0\ndevice = 0", "overrides.nodes[0]: changes nothing; give at least one of speed, jitter"),
-        ("wires]]\nnode = 0\ndirection = 'up'", "overrides.wires[0]: changes nothing; give at least one of rate"),
+        ("links]]\nnode = 0\ndirection = 'up'", "overrides.links[0]: changes nothing; give at least one of bandwidth"),
     ],
 )
 def test_what_is_wrong_with_an_override(text, problem):
@@ -234,18 +259,18 @@ def test_what_is_wrong_with_a_pair():
         "overrides.pairs[0].pair: [0, 'node-0'] must be two different single nodes"
     )
     assert "must be two different single nodes" in only(MATRIX + "[[overrides.pairs]]\npair = [0, 'node']")
-    assert only(MATRIX + "[[overrides.wires]]\nnode = 0").startswith("overrides.wires: a matrix has no wire per node")
+    assert only(MATRIX + "[[overrides.links]]\nnode = 0").startswith("overrides.links: a matrix has no link per node")
 
 
 POSITIVE = st.floats(min_value=1, max_value=1e9)  # within the range of every quantity
 TIMES = st.just(0.0) | st.floats(min_value=1e-15, max_value=1e11)
 TRANSPORTS = st.fixed_dictionaries(
-    {"name": st.just("TCP"), "efficiency": st.floats(0.01, 1), "per_message": TIMES, "source": st.just("chosen")}
+    {"name": st.just("TCP"), "efficiency": st.floats(0.01, 1), "message_overhead": TIMES, "source": st.just("chosen")}
 )
 WIRES = st.one_of(
-    st.fixed_dictionaries({"rate": POSITIVE, "latency": TIMES}),
-    st.fixed_dictionaries({"rate": POSITIVE, "latency": TIMES, "mtu": st.integers(53, 9000)}),
-    st.fixed_dictionaries({"rate": POSITIVE, "latency": TIMES, "transport": TRANSPORTS}),
+    st.fixed_dictionaries({"bandwidth": POSITIVE, "latency": TIMES}),
+    st.fixed_dictionaries({"bandwidth": POSITIVE, "latency": TIMES, "mtu": st.integers(53, 9000)}),
+    st.fixed_dictionaries({"bandwidth": POSITIVE, "latency": TIMES, "transport": TRANSPORTS}),
 )
 DEVICES = st.fixed_dictionaries(
     {
@@ -253,7 +278,7 @@ DEVICES = st.fixed_dictionaries(
         "source": st.text(min_size=1),
         "flops": st.dictionaries(st.sampled_from(["fp32", "bf16", "int8"]), POSITIVE, min_size=1),
         "memory": st.integers(1, 2**60),
-        "memory_rate": POSITIVE,
+        "memory_bandwidth": POSITIVE,
         "launch_overhead": TIMES,
         "power": st.none() | POSITIVE,
     }
@@ -262,22 +287,22 @@ NODE = st.sampled_from(["all", "node", "node-1", 0])
 NODE_OVERRIDES = st.fixed_dictionaries(
     {"node": NODE, "speed": POSITIVE, "straggler": st.none() | st.just({"probability": 0.1, "factor": 3})}
 )
-WIRE_OVERRIDES = st.fixed_dictionaries({"node": NODE, "rate": POSITIVE, "direction": st.just("up")})
+WIRE_OVERRIDES = st.fixed_dictionaries({"node": NODE, "bandwidth": POSITIVE, "direction": st.just("up")})
 
 
 @st.composite
 def clusters(draw):
     count, per_node = draw(st.sampled_from([2, 3, "any"])), draw(st.sampled_from([1, 8]))
     kinds = [{"kind": "star"}, {"kind": "two_level", "nodes_per_switch": 2, "oversubscription": 1.5}]
-    several = {"cards": draw(st.sampled_from([None, 1])), "inner_pair": draw(st.none() | POSITIVE)}
-    topology = draw(st.sampled_from(kinds)) | {"wire": draw(WIRES), "inner": draw(WIRES)} | several
+    several = {"nics": draw(st.sampled_from([None, 1])), "intra_node_pair_bandwidth": draw(st.none() | POSITIVE)}
+    topology = draw(st.sampled_from(kinds)) | {"link": draw(WIRES), "intra_node": draw(WIRES)} | several
     wires = draw(st.lists(WIRE_OVERRIDES, max_size=2))
     if count != "any" and draw(st.booleans()):
         rows = [[None if i == j else draw(POSITIVE) for j in range(count)] for i in range(count)]
-        topology, wires = {"kind": "matrix", "rate": rows, "latency": rows, "inner": draw(WIRES)}, []
+        topology, wires = {"kind": "matrix", "bandwidth": rows, "latency": rows, "intra_node": draw(WIRES)}, []
     nodes = [{"name": "node", "count": count, "device": draw(DEVICES), "devices_per_node": per_node}]
     nodes[0] |= {"power": draw(st.none() | POSITIVE), "price": draw(st.none() | POSITIVE)}
-    overrides = {"nodes": draw(st.lists(NODE_OVERRIDES, max_size=2)), "wires": wires}
+    overrides = {"nodes": draw(st.lists(NODE_OVERRIDES, max_size=2)), "links": wires}
     return Cluster.model_validate(
         {"name": "c", "source": draw(st.text(min_size=1)), "nodes": nodes, "topology": topology, "overrides": overrides}
     )

@@ -15,26 +15,26 @@ def with_origins(*lines):
 
 @pytest.mark.parametrize("text", ["measured", "measured: today, 20 repeats", "given by a data sheet", "default: 50 us"])
 def test_an_origin_says_how_it_is_known(text):
-    cluster = parse_cluster(with_origins(f'"topology.wire.rate" = "{text}"'))
-    assert cluster.origins == {"topology.wire.rate": text}
+    cluster = parse_cluster(with_origins(f'"topology.link.bandwidth" = "{text}"'))
+    assert cluster.origins == {"topology.link.bandwidth": text}
     assert parse_cluster(dump_cluster(cluster)) == cluster
 
 
 @pytest.mark.parametrize("text", ["", "chosen", "measuredly", "Measured: x", "from a data sheet, measured"])
 def test_other_texts_are_no_origins(text):
     with pytest.raises(ClusterError, match=r"is not an origin: it must begin with measured, given or default"):
-        parse_cluster(with_origins(f'"topology.wire.rate" = "{text}"'))
+        parse_cluster(with_origins(f'"topology.link.bandwidth" = "{text}"'))
 
 
 def test_a_misspelt_word_is_told():
     with pytest.raises(ClusterError, match="did you mean 'measured'"):
-        parse_cluster(with_origins('"topology.wire.rate" = "mesured: x"'))
+        parse_cluster(with_origins('"topology.link.bandwidth" = "mesured: x"'))
 
 
 @pytest.mark.parametrize(
     ("key", "near"),
     [
-        ("topology.wire.rte", "'topology.wire.rate'"),
+        ("topology.link.bandwith", "'topology.link.bandwidth'"),
         ("nodes[1].device.flops.fp32", r"'nodes\[0\].device.flops.fp32'"),
         ("node[0].count", r"'nodes\[0\].count'"),
     ],
@@ -45,16 +45,16 @@ def test_a_place_must_be_there(key, near):
 
 
 def test_other_problems_come_first():
-    broken = with_origins('"overrides.wires[0]" = "given"') + '\n[[overrides.wires]]\nnode = "node-0"\n'
+    broken = with_origins('"overrides.links[0]" = "given"') + '\n[[overrides.links]]\nnode = "node-0"\n'
     with pytest.raises(ClusterError, match="changes nothing") as error:
         parse_cluster(broken)
     assert "origins" not in str(error.value)
 
 
 def test_a_table_speaks_for_what_stands_in_it():
-    origins = {"topology": "given", "topology.rate": "measured", "topology.rate[0][1]": "default"}
-    assert origin_of("topology.rate[0][1]", origins) == "default"
-    assert origin_of("topology.rate[1][0]", origins) == "measured"
+    origins = {"topology": "given", "topology.bandwidth": "measured", "topology.bandwidth[0][1]": "default"}
+    assert origin_of("topology.bandwidth[0][1]", origins) == "default"
+    assert origin_of("topology.bandwidth[1][0]", origins) == "measured"
     assert origin_of("topology.latency[0][1]", origins) == "given"
     assert origin_of("nodes[0].count", origins) is None
 
@@ -73,14 +73,14 @@ def test_a_table_speaks_for_what_stands_in_it():
 )
 def test_factors_of_bus_bandwidth(kind, ranks, factor):
     assert bus_factor(kind, ranks) == factor
-    took = CollectiveTime(kind=kind, size=1000, time=2.0, least=1.0)
+    took = CollectiveTime(kind=kind, size=1000, time=2.0, min_time=1.0)
     assert took.algorithm_bandwidth() == 500
     assert took.bus_bandwidth(ranks) == 500 * factor
 
 
 def test_what_was_measured_is_kept_and_found():
-    took = CollectiveTime(kind="all_reduce", size=1024, time=1e-3, least=5e-4)
-    measured = Measurements(ranks=2, backend="gloo", tiny_all_reduce=1e-4, reduction_rate=1e9, collectives=(took,))
+    took = CollectiveTime(kind="all_reduce", size=1024, time=1e-3, min_time=5e-4)
+    measured = Measurements(ranks=2, backend="gloo", tiny_all_reduce=1e-4, reduction_bandwidth=1e9, collectives=(took,))
     cluster = Cluster.model_validate({**parse_cluster(GOOD).model_dump(), "measured": measured.model_dump()})
     again = parse_cluster(dump_cluster(cluster))
     assert again == cluster and hash(again) == hash(cluster)
@@ -89,6 +89,8 @@ def test_what_was_measured_is_kept_and_found():
 
 
 def test_unknown_keys_of_measurements_are_refused():
-    text = GOOD + '\n[measured]\nranks = 2\nbackend = "gloo"\nreductionrate = "1 GB/s"\n'
-    with pytest.raises(ClusterError, match=r"measured\.reductionrate: unknown key \(did you mean 'reduction_rate'\?\)"):
+    text = GOOD + '\n[measured]\nranks = 2\nbackend = "gloo"\nreductionbandwidth = "1 GB/s"\n'
+    with pytest.raises(
+        ClusterError, match=r"measured\.reductionbandwidth: unknown key \(did you mean 'reduction_bandwidth'\?\)"
+    ):
         parse_cluster(text)

@@ -5,9 +5,9 @@ import pytest
 from geartrain.common.errors import PlacementError
 from geartrain.perf.cluster import SWITCH, Cluster, Overrides, Pace, Placement, ServicePlace, Straggler, load_cluster
 
-DEVICE = {"name": "d", "flops": {"fp32": 1e12}, "memory": 2**30, "memory_rate": 1e11, "source": "chosen"}
-WIRE = {"rate": "8 Gbit/s", "latency": "50 us"}
-STAR = {"kind": "star", "wire": WIRE, "inner": {"rate": "100 GB/s", "latency": "4 us"}}
+DEVICE = {"name": "d", "flops": {"fp32": 1e12}, "memory": 2**30, "memory_bandwidth": 1e11, "source": "chosen"}
+WIRE = {"bandwidth": "8 Gbit/s", "latency": "50 us"}
+STAR = {"kind": "star", "link": WIRE, "intra_node": {"bandwidth": "100 GB/s", "latency": "4 us"}}
 
 
 def make(count=3, per_node=2, topology=STAR, overrides=None):
@@ -94,7 +94,7 @@ def test_too_few_nodes_for_services():
     ("service", "words"),
     [
         (ServicePlace("s", "colocated"), "service 's' is 'colocated' and needs a worker `beside` it"),
-        (ServicePlace("s", "own", beside=0), "service 's' is 'own' and must not have a worker `beside` it"),
+        (ServicePlace("s", "dedicated", beside=0), "service 's' is 'dedicated' and must not have a worker `beside` it"),
         (ServicePlace("s", "switch", rack=0), "service 's' is 'switch' and must not name a `rack`"),
         (ServicePlace("s", "colocated", beside=2), "is placed beside worker 2, but the workers are 0 to 1"),
     ],
@@ -108,8 +108,10 @@ def test_services_that_cannot_be_placed(service, words):
 def test_a_matrix_has_no_switch():
     table = [["-", "1 GB/s"], ["1 GB/s", "-"]]
     times = [["-", "1 ms"], ["1 ms", "-"]]
-    cluster = make(2, 1, {"kind": "matrix", "rate": table, "latency": times})
-    with pytest.raises(PlacementError, match=r"is a matrix of wires and has none; place it \"own\" or \"colocated\""):
+    cluster = make(2, 1, {"kind": "matrix", "bandwidth": table, "latency": times})
+    with pytest.raises(
+        PlacementError, match=r"is a matrix of links and has none; place it \"dedicated\" or \"colocated\""
+    ):
         Placement(cluster, 2, [ServicePlace("s", "switch")])
 
 

@@ -6,30 +6,30 @@ from pydantic import ValidationError
 from geartrain.common.errors import ClusterError, UnknownName
 from geartrain.perf.cluster import Cluster, Device, NodeGroup, Star, Wire, load_cluster
 
-DEVICE = Device(name="d", flops={"fp32": 1e12}, memory=2**30, memory_rate=1e11, source="chosen")
+DEVICE = Device(name="d", flops={"fp32": 1e12}, memory=2**30, memory_bandwidth=1e11, source="chosen")
 
 
 def cluster_of(*groups):
-    return Cluster(name="c", source="chosen", nodes=groups, topology=Star(wire=Wire(rate=1e9, latency=0.0)))
+    return Cluster(name="c", source="chosen", nodes=groups, topology=Star(link=Wire(bandwidth=1e9, latency=0.0)))
 
 
 def test_text_and_numbers_are_the_same():
-    assert Wire(rate="25 Gbit/s", latency="50 us") == Wire(rate=3.125e9, latency=50e-6)
+    assert Wire(bandwidth="25 Gbit/s", latency="50 us") == Wire(bandwidth=3.125e9, latency=50e-6)
 
 
 def test_goodput_counts_headers():
-    textbook = Wire(rate="1 Gbit/s", latency="50 us")
+    textbook = Wire(bandwidth="1 Gbit/s", latency="50 us")
     assert (textbook.efficiency, textbook.goodput) == (1, 125e6)
-    ethernet = Wire(rate="1 Gbit/s", latency="50 us", mtu="1500 B")
+    ethernet = Wire(bandwidth="1 Gbit/s", latency="50 us", mtu="1500 B")
     assert ethernet.goodput == pytest.approx(125e6 * 1448 / 1538, rel=1e-15)
-    jumbo = Wire(rate="1 Gbit/s", latency="50 us", mtu="9000 B", header="40 B")
+    jumbo = Wire(bandwidth="1 Gbit/s", latency="50 us", mtu="9000 B", header="40 B")
     assert jumbo.goodput == pytest.approx(125e6 * 8960 / 9038, rel=1e-15)
 
 
 @pytest.mark.parametrize("rate", [0, -1.0, float("nan"), float("inf"), True, None, []])
 def test_impossible_rates(rate):
-    with pytest.raises(ValidationError, match="rate"):
-        Wire(rate=rate, latency=0.0)
+    with pytest.raises(ValidationError, match="bandwidth"):
+        Wire(bandwidth=rate, latency=0.0)
 
 
 def test_values_are_frozen():

@@ -7,9 +7,9 @@ import pytest
 from geartrain.common.errors import ClusterError
 from geartrain.perf.cluster import SWITCH, Cluster, Overrides, build
 
-DEVICE = {"name": "d", "flops": {"fp32": 1e12}, "memory": 2**30, "memory_rate": 1e11, "source": "chosen"}
-WIRE = {"rate": "8 Gbit/s", "latency": "50 us"}
-INNER = {"rate": "100 GB/s", "latency": "4 us"}
+DEVICE = {"name": "d", "flops": {"fp32": 1e12}, "memory": 2**30, "memory_bandwidth": 1e11, "source": "chosen"}
+WIRE = {"bandwidth": "8 Gbit/s", "latency": "50 us"}
+INNER = {"bandwidth": "100 GB/s", "latency": "4 us"}
 
 
 def make(topology, count=6, per_node=1, overrides=None):
@@ -24,7 +24,7 @@ def names(topology, *ends):
 
 
 def test_star():
-    topology = build(make({"kind": "star", "wire": WIRE}), 3)
+    topology = build(make({"kind": "star", "link": WIRE}), 3)
     assert [link.name for link in topology.links] == [f"node-{n}.{way}" for n in range(3) for way in ("up", "down")]
     assert {(link.capacity, link.latency) for link in topology.links} == {(1e9, 25e-6)}
     assert names(topology, 0, 0, 2, 0) == ["node-0.up", "node-2.down"]
@@ -33,18 +33,18 @@ def test_star():
 
 
 def test_same_device():
-    topology = build(make({"kind": "star", "wire": WIRE}), 3)
+    topology = build(make({"kind": "star", "link": WIRE}), 3)
     route = topology.route(1, 0, 1, 0)
     assert (route.links, route.latency, topology.rate(route)) == ((), 0.0, math.inf)
 
 
 def test_routes_are_kept():
-    topology = build(make({"kind": "star", "wire": WIRE}), 3)
+    topology = build(make({"kind": "star", "link": WIRE}), 3)
     assert topology.route(0, 0, 1, 0) is topology.route(0, 0, 1, 0)
 
 
 def test_the_switch_is_half_way():
-    topology = build(make({"kind": "star", "wire": WIRE}), 3)
+    topology = build(make({"kind": "star", "link": WIRE}), 3)
     assert names(topology, 1, 0, SWITCH, 0) == ["node-1.up"]
     assert names(topology, SWITCH, 0, 1, 0) == ["node-1.down"]
     assert topology.route(1, 0, SWITCH, 0).latency == 25e-6
@@ -52,20 +52,20 @@ def test_the_switch_is_half_way():
 
 
 def test_devices_of_a_node():
-    topology = build(make({"kind": "star", "wire": WIRE, "inner": INNER}, per_node=2), 2)
+    topology = build(make({"kind": "star", "link": WIRE, "intra_node": INNER}, per_node=2), 2)
     assert names(topology, 1, 0, 1, 1) == ["node-1.0.out", "node-1.1.in"]
     assert topology.route(1, 0, 1, 1).latency == 4e-6
     assert names(topology, 0, 1, 1, 0) == ["node-0.up", "node-1.down"]
 
 
 def test_a_wire_per_device():
-    topology = build(make({"kind": "star", "wire": WIRE, "inner": INNER, "wire_per": "device"}, per_node=2), 2)
+    topology = build(make({"kind": "star", "link": WIRE, "intra_node": INNER, "link_per": "device"}, per_node=2), 2)
     assert names(topology, 0, 1, 1, 0) == ["node-0.1.up", "node-1.0.down"]
     assert len(topology.links) == 2 * 2 * 2 + 2 * 2 * 2
 
 
 def test_devices_send_over_the_card_beside_them():
-    several = {"kind": "star", "wire": WIRE, "inner": INNER, "cards": 2}
+    several = {"kind": "star", "link": WIRE, "intra_node": INNER, "nics": 2}
     topology = build(make(several, per_node=4), 2)
     assert [names(topology, 0, device, 1, 3 - device) for device in range(4)] == [
         ["node-0.0.up", "node-1.1.down"],
@@ -78,14 +78,16 @@ def test_devices_send_over_the_card_beside_them():
 
 
 def test_links_between_single_devices():
-    topology = build(make({"kind": "star", "wire": WIRE, "inner": INNER, "inner_pair": "2 GB/s"}, per_node=4), 1)
+    topology = build(
+        make({"kind": "star", "link": WIRE, "intra_node": INNER, "intra_node_pair_bandwidth": "2 GB/s"}, per_node=4), 1
+    )
     assert names(topology, 0, 3, 0, 1) == ["node-0.3.out", "node-0.3>1", "node-0.1.in"]
     assert topology.rate(topology.route(0, 3, 0, 1)) == 2e9
 
 
 def test_a_transport_costs_messages_at_either_end_and_a_part_of_the_rate():
-    tcp = {"name": "TCP", "efficiency": 0.5, "per_message": "7 us", "source": "chosen"}
-    topology = build(make({"kind": "star", "wire": WIRE | {"transport": tcp}}), 2)
+    tcp = {"name": "TCP", "efficiency": 0.5, "message_overhead": "7 us", "source": "chosen"}
+    topology = build(make({"kind": "star", "link": WIRE | {"transport": tcp}}), 2)
     route = topology.route(0, 0, 1, 0)
     assert (route.sending, route.latency, route.delay) == (7e-6, math.fsum((25e-6, 25e-6, 7e-6)), 57e-6 + 7e-6)
     assert topology.rate(route) == 0.5e9
@@ -94,7 +96,7 @@ def test_a_transport_costs_messages_at_either_end_and_a_part_of_the_rate():
 
 
 def test_two_level():
-    levels = {"kind": "two_level", "wire": WIRE, "nodes_per_switch": 2, "oversubscription": 4, "core_latency": "6 us"}
+    levels = {"kind": "two_level", "link": WIRE, "nodes_per_switch": 2, "oversubscription": 4, "core_latency": "6 us"}
     topology = build(make(levels), 5)
     assert names(topology, 0, 0, 1, 0) == ["node-0.up", "node-1.down"]
     assert names(topology, 1, 0, 4, 0) == ["node-1.up", "switch/leaf-0.up", "switch/leaf-2.down", "node-4.down"]
@@ -106,23 +108,23 @@ def test_two_level():
 
 
 def test_uplinks_carry_all_wires_of_a_node():
-    levels = {"kind": "two_level", "wire": WIRE, "nodes_per_switch": 2, "wire_per": "device", "inner": INNER}
+    levels = {"kind": "two_level", "link": WIRE, "nodes_per_switch": 2, "link_per": "device", "intra_node": INNER}
     topology = build(make(levels, per_node=4), 4)
     (uplink,) = (link for link in topology.links if link.name == "switch/leaf-1.up")
     assert uplink.capacity == 2 * 4 * 1e9
 
 
 def test_two_levels_with_one_leaf_are_a_star():
-    star = build(make({"kind": "star", "wire": WIRE}), 4)
+    star = build(make({"kind": "star", "link": WIRE}), 4)
     for nodes_per_switch in (None, 4):
-        levels = build(make({"kind": "two_level", "wire": WIRE, "nodes_per_switch": nodes_per_switch}), 4)
+        levels = build(make({"kind": "two_level", "link": WIRE, "nodes_per_switch": nodes_per_switch}), 4)
         assert levels.links == star.links
         assert levels.route(0, 0, 3, 0) == star.route(0, 0, 3, 0)
 
 
 RATES = [["-", "1 GB/s", "2 GB/s"], ["3 GB/s", "-", "4 GB/s"], ["5 GB/s", "6 GB/s", "-"]]
 LATENCIES = [["-", "1 ms", "2 ms"], ["3 ms", "-", "4 ms"], ["5 ms", "6 ms", "-"]]
-MATRIX = {"kind": "matrix", "rate": RATES, "latency": LATENCIES, "inner": INNER}
+MATRIX = {"kind": "matrix", "bandwidth": RATES, "latency": LATENCIES, "intra_node": INNER}
 
 
 def test_matrix():
@@ -136,11 +138,11 @@ def test_matrix():
 def test_wire_overrides():
     wires = [
         {"node": "all", "latency": "20 us"},
-        {"node": "node-1", "rate": "80 Mbit/s", "direction": "up"},
+        {"node": "node-1", "bandwidth": "80 Mbit/s", "direction": "up"},
         {"node": 2, "latency": "100 us", "direction": "down"},
-        {"node": 5, "rate": "1 bit/s"},
+        {"node": 5, "bandwidth": "1 bit/s"},
     ]
-    topology = build(make({"kind": "star", "wire": WIRE | {"mtu": "1500 B"}}, overrides={"wires": wires}), 3)
+    topology = build(make({"kind": "star", "link": WIRE | {"mtu": "1500 B"}}, overrides={"links": wires}), 3)
     rates = {link.name: link.capacity for link in topology.links}
     efficiency = 1448 / 1538
     assert rates["node-1.up"] == pytest.approx(1e7 * efficiency, rel=1e-15)
@@ -153,7 +155,7 @@ def test_wire_overrides():
 def test_pair_overrides():
     pairs = [
         {"pair": [0, "node-1"], "latency": "9 ms"},
-        {"pair": [1, 0], "rate": "7 GB/s", "both_ways": False},
+        {"pair": [1, 0], "bandwidth": "7 GB/s", "bidirectional": False},
     ]
     topology = build(make(MATRIX, count=3, per_node=2, overrides={"pairs": pairs}), 3)
     there, back = topology.route(0, 0, 1, 0), topology.route(1, 0, 0, 0)
@@ -164,11 +166,11 @@ def test_pair_overrides():
 @pytest.mark.parametrize("num_nodes", [0, 7])
 def test_nodes_there_are_not(num_nodes):
     with pytest.raises(ClusterError, match=f"cannot use {num_nodes} nodes of cluster 'c', which has 6"):
-        build(make({"kind": "star", "wire": WIRE}), num_nodes)
+        build(make({"kind": "star", "link": WIRE}), num_nodes)
 
 
 def test_many_nodes_are_cheap():
-    wires = [{"node": node, "rate": "1 GB/s"} for node in range(1024)]
-    topology = build(make({"kind": "star", "wire": WIRE}, count="any", overrides={"wires": wires}), 1024)
+    wires = [{"node": node, "bandwidth": "1 GB/s"} for node in range(1024)]
+    topology = build(make({"kind": "star", "link": WIRE}, count="any", overrides={"links": wires}), 1024)
     assert len(topology.links) == 2048
     assert not topology._routes

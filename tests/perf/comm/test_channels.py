@@ -21,7 +21,7 @@ EVERY = [(kind, name) for kind, names in CHANNELS.items() for name in names]
 NODES = (0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2)  # three of four
 
 CLUSTER = parse_cluster("""
-name = "cards"
+name = "nics"
 source = "chosen"
 [[nodes]]
 count = "any"
@@ -32,13 +32,13 @@ kind = "two_level"
 nodes_per_switch = 2
 oversubscription = 2.0
 core_latency = "4 us"
-cards = 2
-wire = { rate = "1 GB/s", latency = "10 us", transport = { name = "TCP", per_message = "3 us", source = "chosen" } }
-inner = { rate = "6 GB/s", latency = "2 us" }
-inner_pair = "3 GB/s"
+nics = 2
+link = {bandwidth = "1 GB/s", latency = "10 us", transport = {name = "TCP", message_overhead = "3 us", source = "-"}}
+intra_node = { bandwidth = "6 GB/s", latency = "2 us" }
+intra_node_pair_bandwidth = "3 GB/s"
 [collectives]
-launch = "5 us"
-segment = "64 KiB"
+launch_overhead = "5 us"
+segment_size = "64 KiB"
 """)
 
 

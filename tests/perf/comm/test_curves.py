@@ -21,13 +21,13 @@ CURVE = CollectiveCurve(
     overhead="100 us",
     size_flat="4 KiB",
     size_full="1 MiB",
-    rate="8 Gbit/s",
+    bandwidth="8 Gbit/s",
     sigmoid=(2.0, 14.0, 0.5, 7.0),
 )
 
 
 def times(seconds, kind="all_reduce"):
-    return [CollectiveTime(kind=kind, size=size, time=seconds(size), least=seconds(size)) for size in SIZES]
+    return [CollectiveTime(kind=kind, size=size, time=seconds(size), min_time=seconds(size)) for size in SIZES]
 
 
 def test_three_pieces_by_hand():
@@ -54,7 +54,7 @@ def test_a_line_is_found_again(kind, ranks, factor):
     curve = fit_curve(kind, ranks, times(lambda size: 8e-5 + factor * size / 2e9, kind))
     errors = [abs(curve.seconds(size) / (8e-5 + factor * size / 2e9) - 1) for size in SIZES]
     assert max(errors) <= 0.12 and errors[-1] < 1e-9
-    assert curve.rate == pytest.approx(2e9, rel=1e-2)
+    assert curve.bandwidth == pytest.approx(2e9, rel=1e-2)
     seconds = [curve.seconds(size) for size in range(1, 1 << 22, 4097)]
     assert seconds == sorted(seconds)
 
@@ -92,7 +92,7 @@ def test_a_collective_takes_what_its_curve_says():
 
 
 def test_ranks_that_share_a_host_are_slower():
-    cluster = with_measured(sharing=(Sharing(ranks=4, slowdown=2.5, steals=0.3),))
+    cluster = with_measured(contention=(Sharing(ranks=4, slowdown=2.5, overlap_slowdown=0.3),))
     assert [Placement(cluster, ranks).speed(0) for ranks in (2, 4)] == [1.0, 0.4]
     assert [Placement(cluster, ranks).steals for ranks in (2, 4)] == [0.0, 0.3]
 
@@ -118,7 +118,7 @@ def test_the_simulator_takes_what_the_closed_form_takes():
 
 def test_bare_collectives_are_predicted_by_links():
     """A curve says what an all-reduce adds to computing, and is not held against what one takes after a barrier."""
-    times = (CollectiveTime(kind="all_reduce", size=1 << 14, time=1.0, least=1.0),)
+    times = (CollectiveTime(kind="all_reduce", size=1 << 14, time=1.0, min_time=1.0),)
     (plain,) = calibrate.predict(with_measured(collectives=times))
     (curved,) = calibrate.predict(with_measured(collectives=times, curves=(CURVE,)))
     assert curved == plain and plain.simulated != CURVE.seconds(1 << 14)

@@ -12,7 +12,7 @@ DEVICE = Device(
     name="by hand",
     flops={"fp32": 100.0, "fp16": 400.0},
     memory=1000,
-    memory_rate=10.0,
+    memory_bandwidth=10.0,
     launch_overhead=0.5,
     source="chosen",
 )

@@ -20,7 +20,7 @@ SHARING = Sharing(ranks=2, slowdown=1.25, memory_slowdown=2.5, cache=32 * MiB)
 
 
 def place(sharing=SHARING, ranks=2):
-    measured = Measurements(ranks=2, backend="gloo", sharing=(sharing,))
+    measured = Measurements(ranks=2, backend="gloo", contention=(sharing,))
     return Placement(load_cluster("ethernet-10g").model_copy(update={"measured": measured}), ranks)
 
 

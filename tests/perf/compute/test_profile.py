@@ -12,7 +12,7 @@ from geartrain.perf.compute.table import Entry, Table
 from geartrain.perf.workload.spec import Kernel, Layer, Lookup, Workload
 
 DEVICE = Device(
-    name="by hand", flops={"fp32": 100.0}, memory=1000, memory_rate=10.0, launch_overhead=0.25, source="chosen"
+    name="by hand", flops={"fp32": 100.0}, memory=1000, memory_bandwidth=10.0, launch_overhead=0.25, source="chosen"
 )
 RELU = ("aten.relu.default", ((4,), (4,)), ("float32",) * 2)
 MM = ("aten.mm.default", ((2, 3), (3, 4), (2, 4)), ("float32",) * 3)

@@ -38,7 +38,7 @@ def test_the_host_is_the_one_that_was_fitted():
 
 def test_products_move_their_matrices_and_reach_the_share_of_the_peak():
     profile = load_profile("v100")
-    fit, memory_rate = profile.fits["product/fp32"], profile.device.memory_rate
+    fit, memory_rate = profile.fits["product/fp32"], profile.device.memory_bandwidth
     assert fit.seconds(1, 8192, 8192) == pytest.approx(4 * 8192**2 / memory_rate, rel=0.1)
     assert fit.seconds(8192, 8192, 8192) == pytest.approx(2 * 8192**3 / fit.rate, rel=0.02)
 

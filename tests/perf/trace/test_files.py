@@ -38,7 +38,7 @@ def test_a_line_per_rank_and_step(tmp_path):
         "end": 10.0,
         "time": 10.0,
         "compute": 4.0,
-        "wire": 3.0,
+        "communication": 3.0,
         "wait": 3.0,
         "exposed_communication": 3.0,
         "hidden_communication": 0.0,

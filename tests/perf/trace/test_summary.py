@@ -30,7 +30,7 @@ def test_table_of_many_ranks_shows_extremes_and_median():
     blocked = [[Blocked(0.0, 0.25 * n, None, "", "sleep")] for n in range(17)]
     lines = printed(record(*(rank(n, blocked=blocked[n]) for n in range(17))))
     assert len(lines) == 8
-    assert [line.split("│")[1].strip() for line in lines[4:7]] == ["least", "median", "most"]
+    assert [line.split("│")[1].strip() for line in lines[4:7]] == ["min", "median", "max"]
     assert [line.split("│")[5].strip() for line in lines[4:7]] == ["0 s", "2 s", "4 s"]
 
 

@@ -20,8 +20,10 @@ from geartrain.perf.memory import highest
 from geartrain.perf.workload.choices import checkpointed, with_dtype, with_master_weights, with_skew
 
 WORDS = torch.empty(1, 12, dtype=torch.long)
-LLAMA = LlamaSize(width=16, depth=3, num_heads=4, inner=24, vocabulary=37, length=12, num_groups=2)
-GPT = GPT2Size(width=16, depth=3, num_heads=4, vocabulary=37, length=12, dropout=0.0)
+LLAMA = LlamaSize(
+    hidden_size=16, num_layers=3, num_heads=4, intermediate_size=24, vocab_size=37, seq_len=12, num_kv_heads=2
+)
+GPT = GPT2Size(hidden_size=16, num_layers=3, num_heads=4, vocab_size=37, seq_len=12, dropout=0.0)
 
 
 def traced(model, inputs=WORDS, **more):

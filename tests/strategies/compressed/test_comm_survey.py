@@ -217,7 +217,7 @@ def test_narrow_types_are_exact_on_small_whole_numbers(dtype, exchange):
 
 @pytest.mark.parametrize(
     "codec",
-    [QSGD(levels=1, block=64), QSGD(levels=5, block=300), TernGrad(), SharedTernGrad(), RandomK(density=0.5)],
+    [QSGD(levels=1, block_size=64), QSGD(levels=5, block_size=300), TernGrad(), SharedTernGrad(), RandomK(density=0.5)],
     ids=str,
 )
 def test_the_mean_over_draws_is_the_gradient(codec):
@@ -233,7 +233,7 @@ def test_the_mean_over_draws_is_the_gradient(codec):
 
 
 def test_qsgd_has_at_most_the_variance_of_its_bound():
-    codec, x, draws = QSGD(levels=4, block=100), numbers(2, 100), streams()
+    codec, x, draws = QSGD(levels=4, block_size=100), numbers(2, 100), streams()
     flat = Flat((100,), torch.float32, CPU)
     errors = [(decoded(codec, codec.encode(x, flat, {}, draws)[0], flat) - x).square().sum() for _ in range(200)]
     assert torch.stack(errors).mean() <= min(100 / 16, 10 / 4) * x.square().sum()
@@ -325,7 +325,7 @@ def test_powersgd_forgets_nothing_and_comes_closer_with_a_warm_start():
 # Bytes
 
 
-@pytest.mark.parametrize("codec", [*CODECS.values(), QSGD(levels=2, block=10), TopK(density=0.37)], ids=str)
+@pytest.mark.parametrize("codec", [*CODECS.values(), QSGD(levels=2, block_size=10), TopK(density=0.37)], ids=str)
 @pytest.mark.parametrize("sizes", [(1,), (7,), (8, 1), SIZES])
 def test_a_payload_has_the_bytes_that_are_promised(codec, sizes):
     flat = Flat(sizes, torch.float32, CPU)

@@ -16,8 +16,8 @@ BULK, EACH, MERGED = "synchronous:bucket_size=none,overlap=false", "synchronous:
 def samples(strategy, wire, gpus, workload, share, alone):
     """Samples per second."""
     rate, latency, launch = WIRES[wire]
-    topology = {"wire": {"rate": rate, "latency": latency}}
-    cluster = {"base": "ethernet-10g", "topology": topology, "collectives": {"launch": launch}}
+    topology = {"link": {"bandwidth": rate, "latency": latency}}
+    cluster = {"base": "ethernet-10g", "topology": topology, "collectives": {"launch_overhead": launch}}
     setting = {"cluster": cluster, "workload": workload, "ranks": gpus, "batch": gpus * share, "alone": alone}
     return throughput(strategy=strategy, **setting)
 
@@ -32,5 +32,5 @@ def test_merged_tensors_are_no_slower_than_each_by_itself_on_resnet50(wire, gpus
 @pytest.mark.parametrize("gpus", [16, 32])
 @pytest.mark.parametrize("wire", WIRES)
 def test_each_tensor_by_itself_is_slower_than_one_all_reduce_on_bert_large(wire, gpus):
-    each, bulk = (samples(text, wire, gpus, "bert-large:length=64", 8, 49.0) for text in (EACH, BULK))
+    each, bulk = (samples(text, wire, gpus, "bert-large:seq_len=64", 8, 49.0) for text in (EACH, BULK))
     assert each < bulk

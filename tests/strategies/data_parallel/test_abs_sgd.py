@@ -27,12 +27,12 @@ ENGINE = SimulatedEngine(compute=Roofline())
 
 def cluster(rate="400 Mbit/s", speeds=()):
     """Devices of 2 GFLOP/s; the first of them at the speeds given."""
-    device = Device(name="slow", flops={"fp32": 2e9, "fp64": 2e9}, memory=2**33, memory_rate=1e12, source="chosen")
+    device = Device(name="slow", flops={"fp32": 2e9, "fp64": 2e9}, memory=2**33, memory_bandwidth=1e12, source="chosen")
     return Cluster(
         name="bench",
         source="chosen",
         nodes=(NodeGroup(count=8, device=device),),
-        topology=Star(wire=Wire(rate=rate, latency="50 us")),
+        topology=Star(link=Wire(bandwidth=rate, latency="50 us")),
         overrides=Overrides(nodes=tuple(NodeOverride(node=i, speed=s) for i, s in enumerate(speeds) if s != 1)),
     )
 
@@ -119,7 +119,7 @@ def means(task, counts, points):
 @pytest.mark.parametrize("speeds", [(), (0.5,)])
 def test_1_and_3_and_4_the_update_is_the_mean_over_all_samples_one_round_late(speeds):
     task = Bowl()
-    strategy = ABSSGD(micro_batch=2, most=5, rate=1.0)
+    strategy = ABSSGD(microbatch_size=2, max_microbatches=5, lr_scale=1.0)
     record = rounds(strategy, task, 3, 6, cluster("10 Mbit/s", speeds))
     counts, points = [result[0] for result in record.results], record.results[0][1]
     for result in record.results:
@@ -133,7 +133,7 @@ def test_1_and_3_and_4_the_update_is_the_mean_over_all_samples_one_round_late(sp
 
 def test_2_one_worker_with_one_micro_batch_is_delayed_sgd():
     task = Bowl()
-    points = rounds(ABSSGD(micro_batch=4, most=1, rate=1.0), task, 1, 5, cluster()).results[0][1]
+    points = rounds(ABSSGD(microbatch_size=4, max_microbatches=1, lr_scale=1.0), task, 1, 5, cluster()).results[0][1]
     gradients = means(task, [[4] * 5], points)
     for t in range(1, 5):
         torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1], rtol=0, atol=1e-15)
@@ -146,16 +146,18 @@ def counted(strategy, place, workers=4, steps=8):
 
 
 def test_5_counts_follow_speeds():
-    _, samples = counted(ABSSGD(micro_batch=4), cluster())
+    _, samples = counted(ABSSGD(microbatch_size=4), cluster())
     assert len(set(samples)) == 1
-    _, (slow, *fast) = counted(ABSSGD(micro_batch=4), cluster(speeds=(0.5,)))
+    _, (slow, *fast) = counted(ABSSGD(microbatch_size=4), cluster(speeds=(0.5,)))
     assert len(set(fast)) == 1 and fast[0] / slow == pytest.approx(2, abs=0.35)
 
 
 def test_6_workers_hardly_wait():
     """The issue's devices 1, 1 and 0.5: waits near zero."""
     for micro_batch, most in ((1, 0.03), (4, 0.12)):
-        record, _ = counted(ABSSGD(micro_batch=micro_batch, most=512), cluster(speeds=(0.5,)), workers=3)
+        record, _ = counted(
+            ABSSGD(microbatch_size=micro_batch, max_microbatches=512), cluster(speeds=(0.5,)), workers=3
+        )
         for rank in split(record).ranks:
             idle = sum(step.shares.wait + step.shares.exposed_communication for step in rank.steps[2:])
             assert idle <= most * sum(step.shares.time for step in rank.steps[2:])
@@ -163,7 +165,9 @@ def test_6_workers_hardly_wait():
 
 def test_7_a_delay_of_one_bears_half_of_the_rate():
     def end(rate):
-        points = rounds(ABSSGD(micro_batch=2, most=1, rate=1.0), Bowl(rate=rate), 1, 80, cluster()).results[0][1]
+        points = rounds(
+            ABSSGD(microbatch_size=2, max_microbatches=1, lr_scale=1.0), Bowl(rate=rate), 1, 80, cluster()
+        ).results[0][1]
         return (points[-1] - 1).abs().max().item()
 
     assert end(0.9) < 2 and end(1.1) > 10
@@ -188,20 +192,20 @@ def test_8_it_reaches_a_loss_before_methods_that_wait():
         assert min(means) < 1.8, min(means)
         return max(log.steps[4 + next(t for t, mean in enumerate(means) if mean < 1.8)].end for log in record.logs)
 
-    assert time_to(ABSSGD(micro_batch=8, rate=1.0), 100) < time_to(parse("synchronous:overlap=false"), 100)
+    assert time_to(ABSSGD(microbatch_size=8, lr_scale=1.0), 100) < time_to(parse("synchronous:overlap=false"), 100)
 
 
 def test_a_target_makes_rounds_as_large_as_asked():
     place = cluster("10 Gbit/s")
-    record, _ = counted(ABSSGD(micro_batch=2, target=40), place)
+    record, _ = counted(ABSSGD(microbatch_size=2, target_batch=40), place)
     for t in range(8):
         assert sum(log.steps[t].values["samples"] for log in record.logs) >= 40
-    record, samples = counted(ABSSGD(micro_batch=2, most=3, target=1000), place)
+    record, samples = counted(ABSSGD(microbatch_size=2, max_microbatches=3, target_batch=1000), place)
     assert samples == [6 * 6] * 4, "nobody computes more than it may, and nobody waits for ever"
 
 
 def test_the_closed_form_is_near_the_simulation():
-    place, strategy = cluster("100 Mbit/s"), ABSSGD(micro_batch=4)
+    place, strategy = cluster("100 Mbit/s"), ABSSGD(microbatch_size=4)
     record, _ = counted(strategy, place)
     steps = record.logs[0].steps
     measured = (steps[-1].end - steps[1].end) / (len(steps) - 2)
@@ -210,14 +214,16 @@ def test_the_closed_form_is_near_the_simulation():
 
 
 def test_a_nan_ends_the_run_and_misfits_are_refused():
-    training = Training(strategy=ABSSGD(micro_batch=2, most=2), task=Exploding(rank=1, step=2), steps=5, batch=6)
+    training = Training(
+        strategy=ABSSGD(microbatch_size=2, max_microbatches=2), task=Exploding(rank=1, step=2), steps=5, batch=6
+    )
     with pytest.raises(GeartrainError, match="worker 1 became inf"):
         ENGINE.run(training, cluster(), workers=3)
-    with pytest.raises(StrategyError, match="most"):
-        ABSSGD(least=3, most=2)
+    with pytest.raises(StrategyError, match="max_microbatches"):
+        ABSSGD(min_microbatches=3, max_microbatches=2)
     for rate in (0.0, -0.5, float("nan")):
-        with pytest.raises(StrategyError, match=f"rate={rate}.*give"):
-            ABSSGD(rate=rate)
+        with pytest.raises(StrategyError, match=f"lr_scale={rate}.*give"):
+            ABSSGD(lr_scale=rate)
 
     class Half(Golden):
         def model(self, seed):
@@ -228,7 +234,7 @@ def test_a_nan_ends_the_run_and_misfits_are_refused():
 
 
 def test_awkward_parameters_train_alike_on_all_workers():
-    results = train(ENGINE, ABSSGD(micro_batch=2, most=2), Golden(awkward=True), 3)
+    results = train(ENGINE, ABSSGD(microbatch_size=2, max_microbatches=2), Golden(awkward=True), 3)
     assert all(map(torch.equal, results[0]["weights"], results[2]["weights"]))
     assert not torch.equal(results[0]["weights"][0], Golden(awkward=True).model(0).tensors[0])
 
@@ -237,7 +243,7 @@ def test_awkward_parameters_train_alike_on_all_workers():
 def test_real_processes():
     from geartrain.engines.real.engine import RealEngine
 
-    training = Training(strategy=ABSSGD(micro_batch=8, most=4), task=Digits(), steps=60, batch=64)
+    training = Training(strategy=ABSSGD(microbatch_size=8, max_microbatches=4), task=Digits(), steps=60, batch=64)
     record = RealEngine().run(training, cluster(), workers=2)
     first, second = record.results[:2]
     assert first["losses"][-1] < first["losses"][0] and len(second["losses"]) == 60

@@ -102,7 +102,7 @@ def test_2_equal_gradients_gain_nothing_and_opposite_ones_all():
 @pytest.mark.parametrize(("rows", "expected"), GOLDEN)
 @pytest.mark.parametrize("passes", [1, 2])
 def test_3_and_6_golden_gains_by_two_ranks_and_by_two_passes(rows, expected, passes):
-    found = gains(AdaScale(accumulate=passes), Outputs(tuple(rows)), workers=2 // passes)
+    found = gains(AdaScale(num_microbatches=passes), Outputs(tuple(rows)), workers=2 // passes)
     assert found[0] == 1
     assert found[1:] == pytest.approx([expected, expected], rel=1e-6)
 
@@ -125,7 +125,7 @@ def test_5_estimators_are_unbiased():
 
 
 def test_6_ranks_and_passes_give_the_same_gain_and_weights():
-    ranks, passes = AdaScale(), AdaScale(accumulate=4)
+    ranks, passes = AdaScale(), AdaScale(num_microbatches=4)
     assert gains(ranks, Curve(), 4, batch=8) == pytest.approx(gains(passes, Curve(), 1, batch=8), rel=1e-5)
     for mine, other in zip(
         train(ENGINE, ranks, Curve(), 4)[0]["weights"], train(ENGINE, passes, Curve(), 1)[0]["weights"], strict=True
@@ -204,7 +204,7 @@ def test_attached_with_passes(accumulation):
         optimizer = task.optimizer(model.parameters())
         batches = task.batches(2 * ctx.rank, 4, 8, 0), task.batches(2 * ctx.rank + 1, 4, 8, 0)
         strategy = AdaScale(accumulation=accumulation)
-        with attach(strategy, model, optimizer, ctx, accumulate=2) as stepper:
+        with attach(strategy, model, optimizer, ctx, num_microbatches=2) as stepper:
             for _ in range(4):
                 stepper.zero_grad()
                 for part in batches:
@@ -228,7 +228,7 @@ def test_attached_with_passes(accumulation):
 def test_awkward_parameters_train_and_a_nan_ends_all():
     result = train(ENGINE, AdaScale(), Golden(awkward=True), 3)
     assert all(map(torch.equal, result[0]["weights"], result[2]["weights"]))
-    training = Training(strategy=AdaScale(accumulate=2), task=Exploding(rank=1, step=2), steps=5, batch=6)
+    training = Training(strategy=AdaScale(num_microbatches=2), task=Exploding(rank=1, step=2), steps=5, batch=6)
     with pytest.raises(Exception, match="worker 1 became inf in step 2"):
         ENGINE.run(training, CLUSTER, workers=3)
 
@@ -244,7 +244,7 @@ def test_real_processes():
 
 def test_what_is_refused():
     with pytest.raises(StrategyError, match=r"cannot be divided among 8 passes"):
-        train(ENGINE, AdaScale(accumulate=8), Golden(), 4)
+        train(ENGINE, AdaScale(num_microbatches=8), Golden(), 4)
     with pytest.raises(StrategyError, match="above 0"):
         AdaScale(scale=0.0)
     with pytest.raises(StrategyError, match="several workers or passes"):

@@ -92,12 +92,12 @@ OPTIMIZERS = [
 @pytest.mark.parametrize("task", OPTIMIZERS, ids=["plain", "momentum", "nesterov", "adam"])
 def test_1_weights_are_those_of_synchronous_to_the_bit_with_the_same_order_of_sums(task):
     reference = weights("synchronous:bucket_size=none,exchange=ring", task, steps=6)
-    assert equal(weights("dear:threshold=none,exchange=ring", task, steps=6), reference)
+    assert equal(weights("dear:bucket_size=none,exchange=ring", task, steps=6), reference)
     reference = weights("synchronous:bucket_size=1B,exchange=ring", task, steps=6)
-    assert equal(weights("dear:neighbours=1,exchange=ring", task, steps=6), reference)
+    assert equal(weights("dear:modules_per_bucket=1,exchange=ring", task, steps=6), reference)
 
 
-@pytest.mark.parametrize("text", ["dear", "dear:neighbours=1", "dear:neighbours=2,exchange=measured"])
+@pytest.mark.parametrize("text", ["dear", "dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=measured"])
 def test_1_weights_are_those_of_synchronous_to_rounding_else(text):
     task = Deep(momentum=0.9, weight_decay=0.01)
     for mine, other in zip(weights(text, task, steps=6), weights("synchronous", task, steps=6), strict=True):
@@ -107,7 +107,13 @@ def test_1_weights_are_those_of_synchronous_to_rounding_else(text):
 def test_2_one_group_and_many_give_the_same_weights():
     one, *others = (
         weights(f"dear:{grouping}", Deep(momentum=0.5), 2, steps=6)
-        for grouping in ("threshold=none", "neighbours=1", "neighbours=3", "threshold=300B", "exchange=ring")
+        for grouping in (
+            "bucket_size=none",
+            "modules_per_bucket=1",
+            "modules_per_bucket=3",
+            "bucket_size=300B",
+            "exchange=ring",
+        )
     )
     assert all(equal(one, other) for other in others)
 
@@ -128,7 +134,7 @@ def test_3_a_scatter_and_a_gather_are_an_all_reduce_to_the_bit(numel):
     assert all(SIMULATED.run(main, CLUSTER, workers=4).results)
 
 
-@pytest.mark.parametrize("text", ["dear:neighbours=1", "dear:neighbours=1,exchange=ring"])
+@pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=1,exchange=ring"])
 def test_3_sizes_that_do_not_divide(text):
     """27, 63, 77 and 22 elements on 5 workers."""
     assert equal(weights(text, Golden(), 5, batch=16), weights("synchronous", Golden(), 5, batch=16))
@@ -148,16 +154,18 @@ def test_4_bytes_are_those_of_an_all_reduce_and_padding(workers):
         return [traffic.nbytes for traffic in sent_per_step(record, steps, 1)]
 
     ring = sent("synchronous:bucket_size=1B,exchange=ring")
-    assert sent("dear:neighbours=1,exchange=ring") == ring
+    assert sent("dear:modules_per_bucket=1,exchange=ring") == ring
     groups, padding = 4, 4 * workers
-    for mine, other in zip(sent("dear:neighbours=1"), ring, strict=True):
+    for mine, other in zip(sent("dear:modules_per_bucket=1"), ring, strict=True):
         # A share of a ring's may be one element longer or shorter than the mean: as much as padding is.
         assert abs(mine - other) < 2 * groups * padding
-    assert sum(ring) <= sum(sent("dear:neighbours=1")) < sum(ring) + 2 * groups * padding * workers
+    assert sum(ring) <= sum(sent("dear:modules_per_bucket=1")) < sum(ring) + 2 * groups * padding * workers
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
-@pytest.mark.parametrize("text", ["dear:neighbours=1", "dear:threshold=300B", "dear:neighbours=3,exchange=ring"])
+@pytest.mark.parametrize(
+    "text", ["dear:modules_per_bucket=1", "dear:bucket_size=300B", "dear:modules_per_bucket=3,exchange=ring"]
+)
 def test_4_bytes_and_messages_of_many_groups_are_those_of_the_cost(text, workers):
     strategy, task = parse(text), Deep()
     record = run(SIMULATED, Steps(strategy, task, 3, 2 * workers), workers)
@@ -168,7 +176,7 @@ def test_4_bytes_and_messages_of_many_groups_are_those_of_the_cost(text, workers
 # 5
 
 
-@pytest.mark.parametrize("text", ["dear:neighbours=1", "dear:neighbours=2,exchange=ring"])
+@pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=ring"])
 def test_5_before_it_is_settled_the_last_update_is_missing(text):
     steps, task = 4, Deep(momentum=0.9)
 
@@ -263,8 +271,8 @@ def test_7_the_best_threshold_lies_inside_and_grows_with_latency():
 def test_8_a_tuned_run_finds_a_threshold_close_to_the_best_of_a_grid():
     workload, workers = get_workload("resnet50"), 2
     cluster = load_cluster("ethernet-10g")
-    wire = cluster.topology.wire.model_copy(update={"latency": 6e-3})
-    cluster = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"wire": wire})})
+    wire = cluster.topology.link.model_copy(update={"latency": 6e-3})
+    cluster = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"link": wire})})
     place = Placement(cluster, workers)
     chosen = []
 
@@ -283,7 +291,7 @@ def test_8_a_tuned_run_finds_a_threshold_close_to_the_best_of_a_grid():
     record = SimulatedEngine(Roofline()).run(main, cluster, workers=workers, meta=True)
     assert len(set(chosen)) == 1  # worker 0's choice holds for all
     grid = [round(1e6 * 10 ** (k / 10)) for k in range(21)]
-    times = [DeAR(threshold=size).cost(workload, place, 128).step_time for size in grid]
+    times = [DeAR(bucket_size=size).cost(workload, place, 128).step_time for size in grid]
     assert max(times) > 1.2 * min(times)
     assert record.results[0] <= 1.03 * min(times)
 
@@ -291,7 +299,7 @@ def test_8_a_tuned_run_finds_a_threshold_close_to_the_best_of_a_grid():
 # Closed form
 
 
-@pytest.mark.parametrize("text", ["dear", "dear:threshold=5MB", "dear:threshold=none", "dear:exchange=measured"])
+@pytest.mark.parametrize("text", ["dear", "dear:bucket_size=5MB", "dear:bucket_size=none", "dear:exchange=measured"])
 @pytest.mark.parametrize("cluster", ["ethernet-10g", "ethernet-100g"])
 def test_the_closed_form_is_the_simulation(text, cluster):
     """Nothing contends and shares divide: what is left is the price of a queue."""
@@ -302,7 +310,9 @@ def test_the_closed_form_is_the_simulation(text, cluster):
     assert step_time(record) == pytest.approx(expected.step_time, rel=1e-9)
 
 
-@pytest.mark.parametrize("text", ["dear:neighbours=1", "dear:neighbours=3,exchange=ring", "dear:threshold=600kB"])
+@pytest.mark.parametrize(
+    "text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=3,exchange=ring", "dear:bucket_size=600kB"]
+)
 def test_simulated_steps_of_a_real_task_take_what_the_cost_says(text):
     task, workers, batch = Layers(), 4, 4 * 16_384
     simulated = step_time(simulate(text, workers, task, batch=batch, compute=Roofline(), steps=4))
@@ -321,7 +331,7 @@ def test_measured_takes_the_faster_and_the_cost_says_what_it_assumes():
 # On the way: evaluation, checkpoints, losses that are not finite, tuning
 
 
-@pytest.mark.parametrize("text", ["dear:neighbours=1", "dear:neighbours=1,exchange=ring"])
+@pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=1,exchange=ring"])
 def test_an_evaluation_on_the_way_sees_settled_weights_and_changes_nothing(text):
     def results(strategy, targets=None):
         training = Training(strategy=parse(strategy), task=Deep(momentum=0.9), steps=5, batch=8, targets=targets)
@@ -336,7 +346,7 @@ def test_an_evaluation_on_the_way_sees_settled_weights_and_changes_nothing(text)
 
 @pytest.mark.parametrize("engine", [SIMULATED, pytest.param(None, marks=pytest.mark.multi)], ids=["simulated", "real"])
 def test_a_loss_that_is_not_finite_stops_the_others_one_step_later(engine):
-    training = Training(strategy=parse("dear:neighbours=1"), task=Exploding(rank=1, step=2), steps=6, batch=6)
+    training = Training(strategy=parse("dear:modules_per_bucket=1"), task=Exploding(rank=1, step=2), steps=6, batch=6)
     if engine is None:
         with pytest.raises(NotFinite, match="worker 1 became inf in step 2"):
             real_engine().run(training, CLUSTER, workers=3)
@@ -357,12 +367,12 @@ def test_a_loss_that_is_not_finite_stops_the_others_one_step_later(engine):
 def test_regrouping_while_training_keeps_the_optimizer_and_the_weights():
     """Fifty-seven steps: tuning tries all its thresholds, and ends."""
     task = Deep(momentum=0.9)
-    tuned = weights("dear:threshold=1MB,tune=true", task, 2, steps=57)
+    tuned = weights("dear:bucket_size=1MB,tune=true", task, 2, steps=57)
     assert equal(tuned, weights("synchronous", task, 2, steps=57))
 
 
 def test_measured_goes_on_from_what_was_saved():
-    task, strategy = Deep(adam=True), parse("dear:neighbours=1,exchange=measured")
+    task, strategy = Deep(adam=True), parse("dear:modules_per_bucket=1,exchange=measured")
     saved = train(SIMULATED, strategy, task, 2, steps=2)
     main = Steps(strategy, task, 3, 8, tuple(result["state"] for result in saved))
     rest = run(SIMULATED, main, 2).results
@@ -407,19 +417,21 @@ class Oddly(Deep):
             return Odd(self.sometimes)
 
 
-@pytest.mark.parametrize("text", ["dear:neighbours=1", "dear:neighbours=2", "dear:neighbours=1,exchange=ring"])
+@pytest.mark.parametrize(
+    "text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=2", "dear:modules_per_bucket=1,exchange=ring"]
+)
 def test_modules_in_another_order_used_twice_never_or_only_by_another_one(text):
     assert equal(weights(text, Oddly(), 2, steps=5), weights("synchronous", Oddly(), 2, steps=5))
 
 
 def test_a_parameter_that_only_later_steps_read_behind_the_back_of_its_module_is_refused():
     with pytest.raises(RunError, match=r"factors\.0 was used in forward while its update was pending"):
-        train(SIMULATED, parse("dear:neighbours=1"), Oddly(sometimes=True), 2, steps=3)
+        train(SIMULATED, parse("dear:modules_per_bucket=1"), Oddly(sometimes=True), 2, steps=3)
 
 
 def test_no_hook_is_left_on_a_module():
     def main(ctx):
-        worker = parse("dear:neighbours=1").bind(ctx, Oddly())
+        worker = parse("dear:modules_per_bucket=1").bind(ctx, Oddly())
         batches = worker_batches(ctx)
         worker.step(batches)
         hooked = sum(len(module._forward_pre_hooks) for module in worker.model.modules())
@@ -439,11 +451,11 @@ def test_no_hook_is_left_on_a_module():
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("dear:neighbours=2,threshold=1MB", "give neighbours alone"),
-        ("dear:neighbours=2,tune=true", "give neighbours alone"),
-        ("dear:threshold=none,tune=true", "between 1 MB and 100 MB"),
-        ("dear:threshold=200MB,tune=true", "between 1 MB and 100 MB"),
-        ("dear:neighbours=0", "too small"),
+        ("dear:modules_per_bucket=2,bucket_size=1MB", "give modules_per_bucket alone"),
+        ("dear:modules_per_bucket=2,tune=true", "give modules_per_bucket alone"),
+        ("dear:bucket_size=none,tune=true", "between 1 MB and 100 MB"),
+        ("dear:bucket_size=200MB,tune=true", "between 1 MB and 100 MB"),
+        ("dear:modules_per_bucket=0", "too small"),
     ],
 )
 def test_settings_that_say_two_things_are_refused(text, words):
@@ -463,7 +475,7 @@ def test_an_optimizer_that_looks_at_all_gradients_is_refused():
 @pytest.mark.multi
 def test_real_processes_send_the_bytes_of_the_cost_with_our_halves():
     """Of the whole run: when a lane posts what, beside a step that ends, is nobody's to say on a real clock."""
-    strategy, task, steps = parse("dear:neighbours=1,exchange=ring"), Deep(), 3
+    strategy, task, steps = parse("dear:modules_per_bucket=1,exchange=ring"), Deep(), 3
     record = run(real_engine(), Steps(strategy, task, steps, 6), 3)
     assert equal(record.results[0]["weights"], weights(str(strategy), task, 3, steps=steps, batch=6))
     expected = strategy.cost(task_workload(task), Placement(CLUSTER, 3), 6).sent

@@ -13,7 +13,7 @@ from tests.conformance.cases import real_engine
 from tests.strategies.data_parallel.test_dear import equal
 from tests.training.loops import CLUSTER, Train, data, uneven
 
-GROUPS = ["dear:neighbours=1", "dear", "dear:neighbours=2,exchange=ring"]
+GROUPS = ["dear:modules_per_bucket=1", "dear", "dear:modules_per_bucket=2,exchange=ring"]
 
 
 def results(train, workers=2):
@@ -52,7 +52,7 @@ def test_alone_the_loop_is_as_it_was():
 class Looked:
     """`main(ctx)`: a loop that looks at its model, saves and goes on."""
 
-    text: str = "dear:neighbours=1"
+    text: str = "dear:modules_per_bucket=1"
 
     def __call__(self, ctx):
         model = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2))
@@ -103,7 +103,7 @@ def test_a_tuned_loop_has_its_tuner_in_the_state_and_goes_on_from_it():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         states = []
         for resumed in (False, True):
-            with geartrain.attach(parse("dear:threshold=1MB,tune=true"), model, optimizer, ctx) as stepper:
+            with geartrain.attach(parse("dear:bucket_size=1MB,tune=true"), model, optimizer, ctx) as stepper:
                 running = geartrain.attached(stepper)
                 if resumed:
                     running.load_state_dict(states[0])
@@ -121,6 +121,6 @@ def test_a_tuned_loop_has_its_tuner_in_the_state_and_goes_on_from_it():
 
 @pytest.mark.multi
 def test_a_loop_on_real_processes():
-    train = Train("dear:neighbours=1", detour=uneven)
+    train = Train("dear:modules_per_bucket=1", detour=uneven)
     mine = real_engine().run(train, CLUSTER, workers=2).results
     assert equal(mine[0]["weights"], results(train)[0]["weights"])

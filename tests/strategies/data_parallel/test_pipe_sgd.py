@@ -39,7 +39,10 @@ def test_a_mean_gradient_is_applied_one_step_late_and_none_is_lost():
 @pytest.mark.parametrize("workers", [1, 2, 4])
 def test_it_is_abs_sgd_in_rounds_of_one_micro_batch(workers):
     task = Quadratic(weights=(1 / workers,) * workers, momentum=0.5)
-    ours, rounds = history("pipe_sgd", task, 9), history("abs_sgd:micro_batch=1,most=1,rate=1.0", task, 9)
+    ours, rounds = (
+        history("pipe_sgd", task, 9),
+        history("abs_sgd:microbatch_size=1,max_microbatches=1,lr_scale=1.0", task, 9),
+    )
     assert all(map(torch.equal, sum(ours.x, ours.end), sum(rounds.x, rounds.end)))
 
 
@@ -124,7 +127,7 @@ def attached(steps, saved=(None, None), **settings):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         parts = {"model": model, "optimizer": optimizer, "schedule": schedule, "batches": batches}
-        with geartrain.attach(parse("pipe_sgd"), model, optimizer, ctx, accumulate=2, **settings) as stepper:
+        with geartrain.attach(parse("pipe_sgd"), model, optimizer, ctx, num_microbatches=2, **settings) as stepper:
             parts["strategy"] = geartrain.attached(stepper)
             for name, state in (saved[ctx.rank] or {}).items():
                 parts[name].load_state_dict(state)

@@ -220,7 +220,9 @@ def test_a_colocated_server_per_worker_is_sharded_peer_to_peer():
 
 def test_a_giant_tensor_makes_its_server_the_hot_spot():
     even = communication("parameter_server:servers=2", 4, 100_000)
-    whole = communication("parameter_server:servers=2,shard=tensors", 4, 100_000)  # one tensor: one server has it all
+    whole = communication(
+        "parameter_server:servers=2,partition=tensors", 4, 100_000
+    )  # one tensor: one server has it all
     assert whole == pytest.approx(communication(PS, 4, 100_000))
     assert even < 0.6 * whole
 
@@ -252,7 +254,7 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
         "synchronous:bucket_size=270kB,exchange=ring",
         "synchronous:overlap=false,bucket_size=600kB",
         "parameter_server:servers=2,placement=colocated",
-        "parameter_server:servers=3,shard=tensors",
+        "parameter_server:servers=3,partition=tensors",
     ],
 )
 def test_simulated_steps_take_what_the_cost_says(text):

@@ -282,7 +282,9 @@ def test_delay_by_one_spreads_as_far_as_the_last_gradients():
 def test_delay_by_one_takes_the_longer_of_computing_and_averaging(rate):
     cluster = CLUSTER.model_copy(
         update={
-            "topology": CLUSTER.topology.model_validate({"wire": {"rate": rate, "latency": "1 us"}, "kind": "star"})
+            "topology": CLUSTER.topology.model_validate(
+                {"link": {"bandwidth": rate, "latency": "1 us"}, "kind": "star"}
+            )
         }
     )
     main = Training(strategy=DPSGD(graph="uniform"), task=Curve(), steps=4, batch=4)

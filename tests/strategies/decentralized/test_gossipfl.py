@@ -25,11 +25,11 @@ source = "chosen"
 name = "node"
 count = 2
 devices_per_node = 2
-device = { name = "d", memory = "16 GiB", memory_rate = "300 GB/s", flops = { fp32 = "5 TFLOP/s" }, source = "-" }
+device = { name = "d", memory = "16 GiB", memory_bandwidth = "300 GB/s", flops = { fp32 = "5 TFLOP/s" }, source = "-" }
 [topology]
 kind = "star"
-wire = { rate = "10 Mbit/s", latency = "20 ms" }
-inner = { rate = "80 Gbit/s", latency = "3 us" }
+link = { bandwidth = "10 Mbit/s", latency = "20 ms" }
+intra_node = { bandwidth = "80 Gbit/s", latency = "3 us" }
 """
 
 

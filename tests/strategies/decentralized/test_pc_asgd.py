@@ -150,7 +150,7 @@ def test_the_better_candidate_is_taken():
 FAR = ETHERNET.model_copy(
     update={
         "topology": ETHERNET.topology.model_copy(
-            update={"wire": ETHERNET.topology.wire.model_copy(update={"latency": 0.004})}
+            update={"link": ETHERNET.topology.link.model_copy(update={"latency": 0.004})}
         )
     }
 )

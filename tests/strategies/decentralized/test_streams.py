@@ -36,7 +36,7 @@ def test_3_what_is_dropped_is_what_arrives_beyond_the_batch():
     """Nothing from the smallest batch on that the closed form finds."""
     place, workload, free = Placement(CLUSTER, 4), get_workload("resnet50"), parse("streams")
     rate = 0.5 * 64 / free.cost(workload, place, 64).step_time + 0.5 * 4096 / free.cost(workload, place, 4096).step_time
-    strategy = parse(f"streams:arrivals={rate!r}")
+    strategy = parse(f"streams:arrival_rate={rate!r}")
     least = strategy.least_batch(workload, place)
     assert 64 < least < 4096
     assert strategy.cost(workload, place, least).notes[-1] == "no data is dropped"
@@ -48,7 +48,7 @@ def test_3_what_is_dropped_is_what_arrives_beyond_the_batch():
 
 def dropped(batch, rate):
     """What each step says that it lost, and the seconds from each to the next."""
-    main = Training(strategy=parse(f"streams:arrivals={rate!r}"), task=Curve(), steps=6, batch=batch)
+    main = Training(strategy=parse(f"streams:arrival_rate={rate!r}"), task=Curve(), steps=6, batch=batch)
     marks = SimulatedEngine(Roofline()).run(main, CLUSTER, workers=4).logs[0].steps
     return [mark.values["dropped"] for mark in marks], [b.begin - a.begin for a, b in pairwise(marks)]
 
@@ -63,7 +63,7 @@ def test_3_workers_count_what_is_dropped_and_wait_for_what_has_not_come():
 
 
 def test_3_a_stream_goes_on_from_a_saved_state():
-    strategy = parse("streams:arrivals=100.0,rounds=1,accelerated=true")
+    strategy = parse("streams:arrival_rate=100.0,rounds=1,accelerated=true")
     whole = train(SIMULATED, strategy, Curve(), 2, steps=5)
     rest = resume(SIMULATED, strategy, Curve(), 2, steps=3, saved=train(SIMULATED, strategy, Curve(), 2, steps=2))
     for after, full in zip(rest, whole, strict=True):
@@ -133,4 +133,4 @@ def test_6_and_7_acceleration_allows_for_larger_batches():
 
 def test_no_arrivals_are_no_stream():
     with pytest.raises(StrategyError, match="is too small; give a number above 0"):
-        parse("streams:arrivals=0")
+        parse("streams:arrival_rate=0")

@@ -17,18 +17,18 @@ EXACT = {"rtol": 1e-13, "atol": 1e-13}
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_1_averaging_every_step_is_synchronous_sgd(momentum):
     task = Quadratic(weights=THREE.weights, momentum=momentum, decay=0.01)
-    ours, synchronous = history("dasgd:period=1,delay=0,kept=0.0", task, 8), history("synchronous", task, 8)
+    ours, synchronous = history("dasgd:period=1,delay=0,local_weight=0.0", task, 8), history("synchronous", task, 8)
     for mine, other in zip(ours.x, synchronous.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
 
 def test_2_without_delay_and_share_it_is_local_sgd_to_the_bit():
-    ours, local = history("dasgd:period=3,delay=0,kept=0.0", THREE, 8), history("local_sgd:period=3", THREE, 8)
+    ours, local = history("dasgd:period=3,delay=0,local_weight=0.0", THREE, 8), history("local_sgd:period=3", THREE, 8)
     assert all(torch.equal(a, b) for a, b in zip(sum(ours.x, ours.end), sum(local.x, local.end), strict=True))
 
 
 def test_3_a_share_of_1_is_workers_that_train_apart():
-    run = history("dasgd:period=2,kept=1.0", THREE, 7)
+    run = history("dasgd:period=2,local_weight=1.0", THREE, 7)
     for worker, x in enumerate(run.x):
         assert all(map(torch.equal, x, plain(THREE, 7, worker)))
 
@@ -37,7 +37,7 @@ def test_3_a_share_of_1_is_workers_that_train_apart():
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_4_one_worker_slows_down_by_a_factor_that_can_be_computed(kept, delay):
     task, period = Quadratic(weights=(1.0,), spread=0.0), 4
-    x = history(f"dasgd:period={period},delay={delay},kept={kept}", task, 4 * period).x[0]
+    x = history(f"dasgd:period={period},delay={delay},local_weight={kept}", task, 4 * period).x[0]
     if delay == 0:
         torch.testing.assert_close(x, plain(task, 4 * period), **EXACT)
     slow = 1 - task.rate
@@ -60,20 +60,20 @@ def mean(models):
 
 
 def test_5_the_mean_after_a_blend():
-    found = list(blended("dasgd:period=4,delay=2,kept=0.25", 4, 2))
+    found = list(blended("dasgd:period=4,delay=2,local_weight=0.25", 4, 2))
     assert len(found) == 4
     for average, before, after in found:
         torch.testing.assert_close(mean(after), 0.25 * mean(before) + 0.75 * average, **EXACT)
 
 
 def test_6_a_blend_shrinks_the_spread_by_the_share_kept():
-    for _, before, after in blended("dasgd:period=4,delay=2,kept=0.25", 4, 2):
+    for _, before, after in blended("dasgd:period=4,delay=2,local_weight=0.25", 4, 2):
         spread = [max((x - mean(models)).norm() for x in models) for models in (before, after)]
         torch.testing.assert_close(spread[1], 0.25 * spread[0], **EXACT)
 
 
 def test_a_displacement_keeps_all_progress_of_the_mean():
-    run = history("dasgd:period=4,delay=2,kept=0.25,merge=displacement", THREE, 14)
+    run = history("dasgd:period=4,delay=2,local_weight=0.25,merge=displacement", THREE, 14)
     for t in range(14):
         torch.testing.assert_close(run.mean(t + 1), run.mean(t) - THREE.rate * run.mean_gradient(t), **EXACT)
 

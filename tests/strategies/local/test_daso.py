@@ -22,7 +22,7 @@ from tests.strategies.quadratic import Quadratic, history
 from tests.strategies.rounds import BATCH, cluster, round_time, step, workload
 
 EXACT = {"rtol": 1e-13, "atol": 1e-13}
-INNER = {"topology": {"inner": {"rate": "300 GB/s", "latency": "3 us"}}}
+INNER = {"topology": {"intra_node": {"bandwidth": "300 GB/s", "latency": "3 us"}}}
 PAIRS = load_table({"base": "ethernet-10g", "nodes": [{"devices_per_node": 2}], **INNER})
 ONE = load_table({"base": "ethernet-10g", "nodes": [{"devices_per_node": 4}], **INNER})
 UNEQUAL = load_table(
@@ -95,7 +95,7 @@ def test_6_machines_exchange_more_often_when_the_loss_no_longer_falls():
     task = Quadratic(weights=(1 / 4,) * 4, rate=0.0, spread=0.0)
 
     def main(ctx):
-        worker, batches = parse("daso:epoch=8").bind(ctx, task), task.batches(ctx.rank, 4, 4, 0)
+        worker, batches = parse("daso:steps_per_epoch=8").bind(ctx, task), task.batches(ctx.rank, 4, 4, 0)
         begun = []
         for _ in range(40):
             worker.step(batches)
@@ -107,7 +107,7 @@ def test_6_machines_exchange_more_often_when_the_loss_no_longer_falls():
 
 @pytest.mark.parametrize("machines", [PAIRS, UNEQUAL], ids=["pairs", "unequal"])
 def test_7_all_have_one_model_after_an_epoch(machines):
-    run = history("daso:epoch=5,period=2,delay=2", FOUR, 10, machines)
+    run = history("daso:steps_per_epoch=5,period=2,delay=2", FOUR, 10, machines)
     same = [all(torch.equal(run.x[0][t], other[t]) for other in run.x[1:]) for t in range(11)]
     assert same == [t % 5 == 0 for t in range(11)]
 
@@ -117,7 +117,7 @@ def test_6_a_loop_says_its_loss(says):
     def main(ctx):
         model, batches = Curve().model(0), Curve().batches(ctx.rank, 4, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-        with geartrain.attach(parse("daso:epoch=2,period=2"), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse("daso:steps_per_epoch=2,period=2"), model, optimizer, ctx) as stepper:
             for _ in range(8):
                 stepper.zero_grad()
                 loss = Curve().loss(model, batches.take())
@@ -143,7 +143,7 @@ def test_workers_that_go_on_in_other_machines_have_one_model_after_a_step():
 
 def test_state_is_saved_in_mid_flight():
     """After every number of steps: on the way to an average, in a warm-up, in an epoch and in the cool-down."""
-    strategy = parse("daso:period=3,delay=2,warmup=1,cooldown=9,epoch=5")
+    strategy = parse("daso:period=3,delay=2,warmup=1,cooldown=9,steps_per_epoch=5")
     whole = run(SIMULATED, Steps(strategy, Curve(), steps=10, batch=8), 4, cluster=PAIRS).results
     for before in range(1, 10):
         saved = run(SIMULATED, Steps(strategy, Curve(), steps=before, batch=8), 4, cluster=PAIRS).results

@@ -45,9 +45,11 @@ def scatter(fisher):
 
 def test_1_one_worker_averages_nothing_and_an_average_every_step_is_synchronous_sgd():
     alone = Quadratic(weights=(1.0,))
-    assert all(map(torch.equal, history("kaldi_ng_sgd:period=2,natural=false", alone, 5).x[0], plain(alone, 5)))
+    assert all(
+        map(torch.equal, history("kaldi_ng_sgd:period=2,natural_gradient=false", alone, 5).x[0], plain(alone, 5))
+    )
     task = Quadratic(weights=(1 / 4, 1 / 4, 1 / 2))
-    every, together = history("kaldi_ng_sgd:period=1,natural=false", task, 5), history("synchronous", task, 5)
+    every, together = history("kaldi_ng_sgd:period=1,natural_gradient=false", task, 5), history("synchronous", task, 5)
     for mine, other in zip(every.x, together.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
@@ -142,7 +144,7 @@ def left(text, rate, steps, workers=1):
 def test_8_an_ill_conditioned_task_is_learned_faster_than_by_sgd_at_its_best_rate():
     plain_best, natural_best = (
         min(left(f"kaldi_ng_sgd:{settings}", rate, 48) for rate in (1.0, 2.0, 4.0))
-        for settings in ("natural=false", "alpha=0.1,max_change=none")
+        for settings in ("natural_gradient=false", "alpha=0.1,max_change=none")
     )
     assert natural_best < 0.5 * plain_best
 
@@ -232,7 +234,7 @@ class Attached:
         return [p.detach().clone() for p in model.parameters()]
 
 
-@pytest.mark.parametrize("text", ["synchronous", "local_sgd:period=2", "kaldi_ng_sgd:period=2,natural=false"])
+@pytest.mark.parametrize("text", ["synchronous", "local_sgd:period=2", "kaldi_ng_sgd:period=2,natural_gradient=false"])
 def test_the_optimizer_under_attach(text):
     """Workers estimate apart, and their models are equal at the end all the same."""
     first, second = ENGINE.run(Attached(text), load_cluster("ethernet-10g"), workers=2).results
@@ -270,13 +272,13 @@ def test_models_are_averaged_every_so_many_seconds():
     """Two steps show how long they take; then the time of about 5 of them goes by between two averages."""
     _, record = averages("kaldi_ng_sgd:period=2", 2)
     seconds = record.logs[0].steps[1].begin  # of a first step, which is as long as any before an average
-    counts, _ = averages(f"kaldi_ng_sgd:period=2,seconds={5 * seconds!r}", 12)
+    counts, _ = averages(f"kaldi_ng_sgd:period=2,period_seconds={5 * seconds!r}", 12)
     assert counts[:3] == [0, 1, 1]
     assert counts[-1] in (2, 3)
 
 
 def test_seconds_go_on_from_a_saved_state():
-    text = "kaldi_ng_sgd:period=2,seconds=1e-7"
+    text = "kaldi_ng_sgd:period=2,period_seconds=1e-7"
     whole = averages(text, 6)[1].results
     saved = averages(text, 3)[1].results
     rest = averages(text, 3, tuple(result["state"] for result in saved))[1].results
@@ -286,7 +288,7 @@ def test_seconds_go_on_from_a_saved_state():
 
 def test_seconds_need_numbers_and_are_above_0():
     with pytest.raises(StrategyError, match="shapes alone have none"):
-        run(ENGINE, Steps(parse("kaldi_ng_sgd:seconds=60"), Curve(), 1, 8), 2, meta=True)
+        run(ENGINE, Steps(parse("kaldi_ng_sgd:period_seconds=60"), Curve(), 1, 8), 2, meta=True)
     with pytest.raises(StrategyError, match="give a number above 0"):
-        parse("kaldi_ng_sgd:seconds=0")
+        parse("kaldi_ng_sgd:period_seconds=0")
     assert len(train(ENGINE, parse("kaldi_ng_sgd"), Curve(), 1)) == 1

@@ -24,7 +24,7 @@ from tests.training.loops import CLUSTER
 ALL = [
     "local_sgd:period=2",
     "cocod_sgd:period=2",
-    "dasgd:period=2,kept=0.5",
+    "dasgd:period=2,local_weight=0.5",
     "diloco:period=2,outer_lr=0.5",
     "daso:period=2",
     "dreamddp:period=2,schedule=even",
@@ -54,7 +54,7 @@ def test_local_sgd_and_fedavg(weights, shares):
 
 def test_post_local_sgd_is_synchronous_until_the_switch():
     task = Quadratic(weights=(1 / 2, 1 / 2), momentum=0.5)
-    ours, synchronous = history("local_sgd:period=3,switch=4", task, 8), history("synchronous", task, 8)
+    ours, synchronous = history("local_sgd:period=3,warmup=4", task, 8), history("synchronous", task, 8)
     for t in range(5):
         assert all(torch.equal(ours.x[worker][t], synchronous.x[worker][t]) for worker in (0, 1))
     differs = [not torch.equal(ours.x[0][t], ours.x[1][t]) for t in range(9)]
@@ -82,12 +82,12 @@ def test_diloco_is_a_nesterov_step_with_what_inner_steps_changed():
 
 
 def test_diloco_takes_an_outer_step_for_what_is_left():
-    run = history("diloco:period=3,outer_lr=1.0,momentum=0.0", UNEQUAL, 4)
+    run = history("diloco:period=3,outer_lr=1.0,outer_momentum=0.0", UNEQUAL, 4)
     assert torch.equal(*run.end)
     torch.testing.assert_close(run.end[0], run.mean(4), **EXACT)
 
 
-@pytest.mark.parametrize("text", ["local_sgd:period=4", "local_sgd:period=2,switch=1", "diloco:period=4"])
+@pytest.mark.parametrize("text", ["local_sgd:period=4", "local_sgd:period=2,warmup=1", "diloco:period=4"])
 def test_a_round_takes_its_steps_and_the_all_reduce(text):
     place, strategy = cluster(1.5), parse(text)
     expected = (strategy.cycle + 1.5) * step(place)
@@ -102,9 +102,9 @@ def test_a_round_takes_its_steps_and_the_all_reduce(text):
         ("local_sgd:period=0", "period=0 is too small"),
         ("local_sgd:weights=some", "give samples or equal"),
         ("dasgd:period=2,delay=3", "delay=3 is longer than period=2"),
-        ("dasgd:kept=1.5", "give 0 to 1"),
+        ("dasgd:local_weight=1.5", "give 0 to 1"),
         ("diloco:outer_lr=0.0", "outer_lr=0.0 is too small; give a number above 0"),
-        ("diloco:momentum=1.0", "momentum=1.0 is too large; give 0 or more and below 1"),
+        ("diloco:outer_momentum=1.0", "momentum=1.0 is too large; give 0 or more and below 1"),
     ],
 )
 def test_settings_that_cannot_be(text, words):
@@ -193,7 +193,7 @@ class SomeUnused(Golden):
         return loss + model.unused.sum() if batch.inputs[0] > 0 else loss
 
 
-@pytest.mark.parametrize("text", [*ALL, "local_sgd:period=2,switch=2"])
+@pytest.mark.parametrize("text", [*ALL, "local_sgd:period=2,warmup=2"])
 def test_unused_frozen_and_tied_parameters(text):
     results = train(SimulatedEngine(), parse(text), SomeUnused(awkward=True), 2, steps=4)
     for one, other in zip(*(result["weights"] for result in results), strict=True):
@@ -229,7 +229,7 @@ def test_different_weights_at_the_start_are_detected_on_real_processes():
 
 def test_counters_survive_a_restart_in_mid_period():
     """Saved after every number of steps: averages come when they would have come."""
-    for text in [*ALL, "local_sgd:period=3,switch=2", "dasgd:period=4,delay=3"]:
+    for text in [*ALL, "local_sgd:period=3,warmup=2", "dasgd:period=4,delay=3"]:
         strategy, task = parse(text), Curve()
         whole = train(SimulatedEngine(), strategy, task, 2, steps=9)
         for before in range(1, 9):
@@ -253,7 +253,7 @@ class Several:
 @pytest.mark.multi
 def test_real_processes_give_the_weights_of_simulated_ones():
     """Two workers, so that sums have one order only; with averages in flight when the state is taken, after 5 steps."""
-    main = Several((*ALL, "local_sgd:period=2,switch=3", "dasgd:period=4,delay=3"))
+    main = Several((*ALL, "local_sgd:period=2,warmup=3", "dasgd:period=4,delay=3"))
     real = RealEngine("cpu").run(main, CLUSTER, workers=2).results
     simulated = SimulatedEngine().run(main, CLUSTER, workers=2).results
     for rank in (0, 1):
@@ -288,7 +288,7 @@ def test_attached_local_sgd_of_period_1_is_attached_synchronous():
 
 
 def test_attached_post_local_sgd_is_synchronous_to_the_bit_until_the_switch():
-    ours, synchronous = attached("local_sgd:switch=6"), attached("synchronous")
+    ours, synchronous = attached("local_sgd:warmup=6"), attached("synchronous")
     assert all(map(torch.equal, ours[1], synchronous[1]))
 
 
@@ -299,13 +299,13 @@ def test_attached_workers_end_with_one_model(text):
 
 
 def test_post_local_sgd_refuses_to_skip_unused_parameters():
-    with pytest.raises(StrategyError, match="leave out skip_unused, or switch=0"):
-        attached("local_sgd:switch=2", skip_unused=True)
+    with pytest.raises(StrategyError, match="leave out skip_unused, or warmup=0"):
+        attached("local_sgd:warmup=2", skip_unused=True)
 
 
 def test_one_worker_alone_is_the_plain_loop_of_the_quadratic():
     task = Quadratic(weights=(1.0,), momentum=0.9)
-    assert all(map(torch.equal, history("local_sgd:period=2,switch=1", task, 5).x[0], plain(task, 5)))
+    assert all(map(torch.equal, history("local_sgd:period=2,warmup=1", task, 5).x[0], plain(task, 5)))
 
 
 @pytest.mark.parametrize("text", [*(text.replace("period=2", "period=1") for text in ALL), "adascale"])

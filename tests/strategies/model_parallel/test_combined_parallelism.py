@@ -8,7 +8,7 @@ from tests.conformance.harness import resume, train
 from tests.conformance.test_conformance import equal
 from tests.distributed.parallel.pipelines import Paired
 
-PRODUCTS = ["fsdp:tensor=2", "pipeline:stages=2,tensor=2", "pipeline:stages=2,shard=true"]
+PRODUCTS = ["fsdp:tp=2", "pipeline:pp=2,tp=2", "pipeline:pp=2,fsdp=true"]
 
 
 @pytest.mark.parametrize("text", PRODUCTS)

@@ -24,16 +24,18 @@ from tests.distributed.parallel.pipelines import Paired
 def decoder():
     """Small, with scores that are the embedding."""
     with torch.device("meta"):
-        module = gpt2(GPT2Size(width=32, depth=4, num_heads=2, length=16))
+        module = gpt2(GPT2Size(hidden_size=32, num_layers=4, num_heads=2, seq_len=16))
     return Model(module=module, inputs=[torch.empty(1, 16, dtype=torch.long)], loss=class_loss, optimizer=adamw)
 
 
-@pytest.mark.parametrize("text", ["fsdp", "fsdp:shard=4,prefetch=2", "fsdp:offload=true", "fsdp:shard=4,tensor=2"])
+@pytest.mark.parametrize(
+    "text", ["fsdp", "fsdp:dp_shard=4,prefetch=2", "fsdp:cpu_offload=true", "fsdp:dp_shard=4,tp=2"]
+)
 def test_the_closed_form_is_the_simulation(text):
     """On two nodes, for a model whose blocks share an embedding."""
     run = Run(workload=decoder(), cluster="dgx-a100", workers=16, strategy=text, batch=32)
-    closed, simulated = run.predict(), run.predict(simulated=True)
-    assert closed.how == "closed form" and simulated.how == "simulated"
+    closed, simulated = run.predict(), run.predict(simulate=True)
+    assert closed.how == "analytical model" and simulated.how == "simulated"
     assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
     assert closed.bytes_per_rank == simulated.bytes_per_rank
     assert closed.messages_per_rank == simulated.messages_per_rank
@@ -49,16 +51,16 @@ def test_mixed_precision_gathers_what_it_computes_with():
 
 def test_numbers_that_travel_in_two_bytes_are_rounded():
     exact, rounded = (
-        train(SIMULATED, parse(text), get_task("digits"), 2, steps=3)[0] for text in ("fsdp", "fsdp:precision=bf16")
+        train(SIMULATED, parse(text), get_task("digits"), 2, steps=3)[0] for text in ("fsdp", "fsdp:comm_dtype=bf16")
     )
     assert exact["losses"] != rounded["losses"]
     assert exact["losses"] == pytest.approx(rounded["losses"], rel=0.01)
 
 
-@pytest.mark.parametrize("text", ["fsdp:tensor=2", "fsdp:tensor=2,shard=2"])
+@pytest.mark.parametrize("text", ["fsdp:tp=2", "fsdp:tp=2,dp_shard=2"])
 def test_neighbours_that_share_linear_maps_have_the_losses_of_synchronous_training(text):
     """Also with weights of three columns, which are shared by four."""
-    workers = 4 if text == "fsdp:tensor=2" else 8
+    workers = 4 if text == "fsdp:tp=2" else 8
     shared, plain = (
         train(SIMULATED, parse(one), Paired(), n, steps=2, batch=16)
         for one, n in ((text, workers), ("synchronous", workers // 2))
@@ -82,7 +84,7 @@ def test_memory_is_shared_out():
 def test_states_move_to_the_host():
     """Of which each worker has its share; too little of it is told."""
     run = Run(workload=decoder(), cluster="dgx-a100", workers=16, strategy="fsdp", batch=32)
-    device, host = (one.predict().memory[0] for one in (run, replace(run, strategy="fsdp:offload=true")))
+    device, host = (one.predict().memory[0] for one in (run, replace(run, strategy="fsdp:cpu_offload=true")))
     assert host.total < device.total and not device.host
     assert {kind: host.host[kind] for kind in ("parameters", "optimizer")} == {
         kind: device.kinds[kind] for kind in ("parameters", "optimizer")
@@ -96,7 +98,7 @@ def test_a_library_that_copies_what_it_sends_takes_another_block():
     """gloo does; measured with `benchmarks/memory.py`: 1.446 MB on two workers, of which 131 kB are its copy."""
     workload = task_workload(get_task("digits"))
     gloo = load_cluster("local")
-    others = gloo.model_copy(update={"collectives": gloo.collectives.model_copy(update={"copies": None})})
+    others = gloo.model_copy(update={"collectives": gloo.collectives.model_copy(update={"staging_copy": None})})
     with_copy, without = (
         total(parse("fsdp").cost(workload, Placement(cluster, 2), 64).memory) for cluster in (gloo, others)
     )
@@ -105,12 +107,12 @@ def test_a_library_that_copies_what_it_sends_takes_another_block():
 
 
 def test_what_cannot_be_sharded():
-    with pytest.raises(StrategyError, match="shard=1 shares nothing"):
-        parse("fsdp:shard=1")
-    with pytest.raises(StrategyError, match="6 workers make no whole copies of the model with shard=4"):
-        parse("fsdp:shard=4").roles(6)
+    with pytest.raises(StrategyError, match="dp_shard=1 shares nothing"):
+        parse("fsdp:dp_shard=1")
+    with pytest.raises(StrategyError, match="6 workers make no whole copies of the model with dp_shard=4"):
+        parse("fsdp:dp_shard=4").roles(6)
     with pytest.raises(StrategyError, match="nothing is left to shard; use tensor_parallel"):
-        parse("fsdp:tensor=4").roles(4)
+        parse("fsdp:tp=4").roles(4)
 
     class OneNumber(type(get_task("digits"))):
         def model(self, seed):

@@ -98,7 +98,7 @@ def test_1_ratio_1_is_plain_sgd_to_the_bit(text, workers, momentum):
 
 def test_1_with_adam_each_gear_counts_its_own_steps():
     task = Curve()
-    assert same(weights("gear:cuts=2", task), plain_loop(task, steps=3, batch=BATCH))
+    assert same(weights("gear:split_points=2", task), plain_loop(task, steps=3, batch=BATCH))
 
 
 class Counting(Tower):
@@ -226,7 +226,7 @@ SLOW = Roofline(0.002)  # arithmetic takes longer than memory everywhere, so tha
 
 
 def fast_wires(rate="100 GB/s"):
-    return load_table({"base": "ethernet-10g", "topology": {"wire": {"latency": "0 us", "rate": rate}}})
+    return load_table({"base": "ethernet-10g", "topology": {"link": {"latency": "0 us", "bandwidth": rate}}})
 
 
 def timed(text, workers, cluster):
@@ -369,7 +369,7 @@ def test_speed_cut_and_workers_are_chosen_by_what_was_measured():
 
 
 def test_measured_settings_run_and_all_workers_agree():
-    text = "gear:gears=2,cuts=measured,speeds=measured,workers=measured"
+    text = "gear:gears=2,split_points=measured,speeds=measured,workers=measured"
     results = train(ENGINE, parse(text), Tower((3, 1, 1), width=16), 3, steps=3)
     assert all(same(result["weights"], results[0]["weights"]) for result in results)
 
@@ -377,8 +377,8 @@ def test_measured_settings_run_and_all_workers_agree():
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("gear:cuts=a+b", "name the first part of each gear"),
-        ("gear:speeds=1-2-3", "a whole number for each of the 2 gears"),
+        ("gear:split_points=a+b", "name the first part of each gear"),
+        ("gear:speeds=1-2-3", "an integer for each of the 2 gears"),
         ("gear:speeds=0-0", "nothing is ever updated"),
         ("gear:speeds=1-0,replay=1", "learns nothing from replay"),
         ("gear:speeds=measured,replay=1", "chooses the replay"),
@@ -395,7 +395,7 @@ def test_settings_that_do_not_fit_are_refused(text, told):
 @pytest.mark.parametrize(
     ("text", "task", "workers", "told"),
     [
-        ("gear:cuts=head", Tower(), 2, "must name, in order, parts"),
+        ("gear:split_points=head", Tower(), 2, "must name, in order, parts"),
         ("gear:gears=3", Tower(), 3, "as many parts"),
         ("gear:workers=2-2", Tower(), 3, "divides 4 workers"),
         ("gear:mode=free", Tower(), 3, "one worker for each"),
@@ -411,7 +411,7 @@ def test_models_and_workers_that_do_not_fit_are_refused(text, task, workers, tol
 
 def test_7_free_with_one_in_flight_is_meshed():
     for task in (Tower(momentum=0.5), Digits()):
-        free = weights("gear:mode=free,staleness=0,capacity=1", task)
+        free = weights("gear:mode=free,max_staleness=0,max_in_flight=1", task)
         assert same(free, plain_loop(task, steps=3, batch=BATCH))
 
 
@@ -420,7 +420,7 @@ def test_free_gears_with_one_in_flight_update_with_means_as_meshed_ones_without_
     """Also where speeds do not divide, where micro-batches differ in size, and where there are fewer than updates."""
     task = Tower(momentum=0.5)
     meshed = weights(f"gear:stash=false,speeds={speeds}", task)
-    close(weights(f"gear:mode=free,capacity=1,speeds={speeds}", task), meshed)
+    close(weights(f"gear:mode=free,max_in_flight=1,speeds={speeds}", task), meshed)
 
 
 FREE = "gear:mode=free,speeds=1-4,replay=2"
@@ -457,7 +457,7 @@ def test_free_gears_without_stash_go_forward_again_at_the_current_parameters():
 
 def test_free_gears_discard_what_is_too_old_and_keep_the_governors_ratio():
     task = Tower((1, 6), width=32, momentum=0.5)
-    strategy = parse("gear:mode=free,speeds=4-4,staleness=0,replay=9,capacity=4")
+    strategy = parse("gear:mode=free,speeds=4-4,max_staleness=0,replay=9,max_in_flight=4")
 
     def main(ctx):
         worker = strategy.bind(ctx, task)

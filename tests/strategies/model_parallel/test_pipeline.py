@@ -18,10 +18,10 @@ from tests.distributed.parallel.pipelines import Deep, Paired, Tied, poisoned
 from tests.strategies.model_parallel.test_tensor_parallel import model
 
 SCHEDULES = {
-    "gpipe": "pipeline:stages=2,schedule=gpipe",
-    "1f1b": "pipeline:stages=2",
-    "interleaved": "pipeline:stages=2,schedule=interleaved,chunks=2",
-    "zero_bubble": "pipeline:stages=2,schedule=zero_bubble",
+    "gpipe": "pipeline:pp=2,schedule=gpipe",
+    "1f1b": "pipeline:pp=2",
+    "interleaved": "pipeline:pp=2,schedule=interleaved,virtual_stages=2",
+    "zero_bubble": "pipeline:pp=2,schedule=zero_bubble",
 }
 
 
@@ -34,7 +34,7 @@ def test_the_losses_of_one_process(schedule):
         assert piped[worker]["losses"] == pytest.approx(plain[worker % 2]["losses"], rel=1e-6)
 
 
-@pytest.mark.parametrize("text", ["pipeline:stages=2,tensor=2", "pipeline:tensor=2,schedule=zero_bubble"])
+@pytest.mark.parametrize("text", ["pipeline:pp=2,tp=2", "pipeline:tp=2,schedule=zero_bubble"])
 def test_neighbours_that_share_the_maps_of_a_stage_have_the_losses_of_one_process(text):
     shared, plain = (
         train(SIMULATED, parse(one), Paired(), n, steps=2, batch=16) for one, n in ((text, 4), ("single", 1))
@@ -47,7 +47,7 @@ def test_neighbours_that_share_the_maps_of_a_stage_have_the_losses_of_one_proces
 @pytest.mark.parametrize("shard", ["true", "false"])
 def test_stages_that_share_a_parameter_have_the_losses_of_one_process(text, shard):
     """Each has a copy of it, and all copies stay equal."""
-    piped = train(SIMULATED, parse(f"{text},shard={shard}"), Tied(width=3), 4, steps=3, batch=16)
+    piped = train(SIMULATED, parse(f"{text},fsdp={shard}"), Tied(width=3), 4, steps=3, batch=16)
     plain = train(SIMULATED, parse("synchronous"), Tied(width=3), 2, steps=3, batch=16)
     for worker in range(4):
         assert piped[worker]["losses"] == pytest.approx(plain[worker % 2]["losses"], rel=1e-6)
@@ -55,17 +55,17 @@ def test_stages_that_share_a_parameter_have_the_losses_of_one_process(text, shar
 
 CLOSED = [
     *(("llama", text) for text in SCHEDULES.values()),
-    ("llama", "pipeline:stages=2,tensor=2"),
-    ("llama", "pipeline:stages=1,tensor=2"),
-    ("gpt2", "pipeline:stages=2,shard=true,schedule=interleaved,chunks=2"),
-    ("gpt2", "pipeline:stages=2"),
+    ("llama", "pipeline:pp=2,tp=2"),
+    ("llama", "pipeline:pp=1,tp=2"),
+    ("gpt2", "pipeline:pp=2,fsdp=true,schedule=interleaved,virtual_stages=2"),
+    ("gpt2", "pipeline:pp=2"),
 ]
 
 
 @pytest.mark.parametrize(("name", "text"), CLOSED)
 def test_the_closed_form_is_the_simulation(name, text):
     run = Run(workload=model(name), cluster="ethernet-10g", workers=4, strategy=text, batch=32)
-    closed, simulated = run.predict(), run.predict(simulated=True)
+    closed, simulated = run.predict(), run.predict(simulate=True)
     assert closed.step_time == pytest.approx(simulated.step_time, rel=0.03)
     assert closed.bytes_per_rank == simulated.bytes_per_rank
     assert closed.messages_per_rank == simulated.messages_per_rank
@@ -106,7 +106,7 @@ def test_a_stage_has_its_part_of_the_model():
 
 def test_a_loss_that_is_not_finite_stops_all_stages():
     task, ends = poisoned(Deep(), 20), {}
-    main = Training(strategy=parse("pipeline:stages=2"), task=task, steps=5, batch=12)
+    main = Training(strategy=parse("pipeline:pp=2"), task=task, steps=5, batch=12)
     main = Training(
         strategy=main.strategy.planned(task_workload(task), Placement(CLUSTER, 2), 12), task=task, steps=5, batch=12
     )
@@ -121,13 +121,13 @@ def test_a_loss_that_is_not_finite_stops_all_stages():
 
 
 def test_what_cannot_be_cut():
-    with pytest.raises(StrategyError, match="6 workers make no whole pipelines of stages=4"):
-        parse("pipeline:stages=4").roles(6)
-    with pytest.raises(StrategyError, match="chunks=2 with schedule=1f1b"):
-        parse("pipeline:chunks=2")
+    with pytest.raises(StrategyError, match="6 workers make no whole pipelines of pp=4"):
+        parse("pipeline:pp=4").roles(6)
+    with pytest.raises(StrategyError, match="virtual_stages=2 with schedule=1f1b"):
+        parse("pipeline:virtual_stages=2")
     with pytest.raises(StrategyError, match="write it like 5"):
-        parse("pipeline:cut=2-2")
+        parse("pipeline:blocks_per_stage=2-2")
     with pytest.raises(StrategyError, match=r"t5-small has 3 part\(s\) between which one tensor is handed on"):
-        Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:stages=16").predict()
+        Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:pp=16").predict()
     with pytest.raises(StrategyError, match=r"needs a multiple of 4 equal micro-batches"):
         micro_batches_for("interleaved", 4, [6], 8)

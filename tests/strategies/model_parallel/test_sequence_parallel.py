@@ -20,7 +20,7 @@ from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import Steps, run, sent_per_step, train
 from tests.strategies.model_parallel.test_tensor_parallel import model, step
 
-TEXT = "tensor_parallel:size=2,sequence=true"
+TEXT = "tensor_parallel:tp=2,sequence_parallel=true"
 
 
 class Norm(nn.Module):
@@ -146,7 +146,7 @@ def test_shapes_take_the_bytes_and_the_time_of_numbers():
 
 def test_the_closed_form_is_the_simulation():
     run = Run(workload=model("llama"), cluster="ethernet-10g", workers=4, strategy=TEXT, batch=8)
-    closed, simulated = run.predict(), run.predict(simulated=True)
+    closed, simulated = run.predict(), run.predict(simulate=True)
     assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
     assert closed.bytes_per_rank == simulated.bytes_per_rank
     assert closed.messages_per_rank == simulated.messages_per_rank
@@ -162,7 +162,7 @@ def test_less_is_computed_and_kept():
 
 
 def test_models_without_a_sequence_and_lengths_that_do_not_fit():
-    main = Steps(parse("tensor_parallel:sequence=true"), Words(length=5), steps=1, batch=8)
+    main = Steps(parse("tensor_parallel:sequence_parallel=true"), Words(length=5), steps=1, batch=8)
     with pytest.raises(StrategyError, match="words has sequences of 5 positions, which 2 workers cannot share evenly"):
         run(SIMULATED, main, 2)
     with pytest.raises(StrategyError, match="digits has no blocks that treat the positions of a sequence apart"):
@@ -189,7 +189,7 @@ class Partly(Words):
 
 
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # its scores are a view
-@pytest.mark.parametrize("text", ["tensor_parallel:size=2", "fsdp:tensor=2"])
+@pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "fsdp:tp=2"])
 def test_what_is_frozen_or_shared_stays_so(text):
     found, plain = (train(SIMULATED, parse(one), Partly(), n, steps=2) for one, n in ((text, 4), ("synchronous", 2)))
     for mine, whole in zip(found[0]["weights"], plain[0]["weights"], strict=True):

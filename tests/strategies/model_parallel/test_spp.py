@@ -246,15 +246,15 @@ def test_thirty_layers_on_four_stages():
 PLANS = [
     ("spp:plan=6@0", 1),
     ("spp:plan=2@0/4@1", 2),
-    ("spp:plan=2@1/4@0,micro_batches=5", 2),
-    ("spp:plan=6@0+1+2,micro_batches=2", 3),
+    ("spp:plan=2@1/4@0,num_microbatches=5", 2),
+    ("spp:plan=6@0+1+2,num_microbatches=2", 3),
     ("spp:plan=1@0+1/5@2", 3),
     ("spp:plan=3@0+2/2@1+3+4/1@5", 6),
     ("spp:plan=3@0/2@3/1@1,schedule=gpipe", 4),
-    ("spp:plan=1@0/1@1/4@2,schedule=1f1b,micro_batches=6", 3),
-    ("spp:plan=2.1@0/1.2@1,schedule=interleaved,chunks=2", 2),
-    ("spp:plan=1.1@0+1/1.1@2+3+4/1.1@5,schedule=interleaved,chunks=2,micro_batches=3", 6),
-    ("spp:schedule=interleaved,chunks=2,stages=2,replicate=false", 4),
+    ("spp:plan=1@0/1@1/4@2,schedule=1f1b,num_microbatches=6", 3),
+    ("spp:plan=2.1@0/1.2@1,schedule=interleaved,virtual_stages=2", 2),
+    ("spp:plan=1.1@0+1/1.1@2+3+4/1.1@5,schedule=interleaved,virtual_stages=2,num_microbatches=3", 6),
+    ("spp:schedule=interleaved,virtual_stages=2,pp=2,replicate=false", 4),
 ]
 
 
@@ -292,7 +292,7 @@ def test_whole_numbers_are_exact_on_one_worker():
 
 
 @pytest.mark.multi
-@pytest.mark.parametrize("text", ["spp:plan=2@0+1/4@2", "spp:plan=2.1@0/1.2@1,schedule=interleaved,chunks=2"])
+@pytest.mark.parametrize("text", ["spp:plan=2@0+1/4@2", "spp:plan=2.1@0/1.2@1,schedule=interleaved,virtual_stages=2"])
 def test_real_processes_give_the_weights_of_one_process(text):
     workers = 3 if "+" in text else 2
     for result in train(real_engine(), parse(text), Deep(), workers, steps=3, batch=16):
@@ -365,8 +365,8 @@ def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
              for a, one in enumerate(places)]  # fmt: skip
     latencies = [["-" if a == b else "50 us" for b in range(len(places))] for a in range(len(places))]
     device = {"name": "V100", "flops": {"fp32": "15.7 TFLOP/s", "fp64": "7.8 TFLOP/s"}, "memory": "16 GiB"}
-    device |= {"memory_rate": "900 GB/s", "source": "chosen"}
-    topology = {"kind": "matrix", "rate": rates, "latency": latencies}
+    device |= {"memory_bandwidth": "900 GB/s", "source": "chosen"}
+    topology = {"kind": "matrix", "bandwidth": rates, "latency": latencies}
     nodes = [{"name": "node", "count": len(places), "device": device}]
     tables = {"name": "sites", "summary": "made for tests", "source": "chosen", "nodes": nodes, "topology": topology}
     return parse_cluster(tomlkit.dumps(tables))
@@ -375,12 +375,12 @@ def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
 @pytest.mark.parametrize(
     ("text", "workers"),
     [
-        ("spp:stages=2,replicate=false", 2),
-        ("spp:stages=2,idle=false", 4),
-        ("spp:stages=1,idle=false,micro_batches=1", 4),
-        ("spp:stages=4,schedule=gpipe,micro_batches=8", 4),
-        ("spp:stages=3,schedule=1f1b,micro_batches=8", 4),
-        ("spp:stages=2,schedule=interleaved,chunks=2,replicate=false", 2),
+        ("spp:pp=2,replicate=false", 2),
+        ("spp:pp=2,allow_idle=false", 4),
+        ("spp:pp=1,allow_idle=false,num_microbatches=1", 4),
+        ("spp:pp=4,schedule=gpipe,num_microbatches=8", 4),
+        ("spp:pp=3,schedule=1f1b,num_microbatches=8", 4),
+        ("spp:pp=2,schedule=interleaved,virtual_stages=2,replicate=false", 2),
     ],
 )
 @pytest.mark.parametrize("places", ["aaaa", "abba"])
@@ -398,18 +398,18 @@ def form_of(strategy, place):
 
 
 def simulated_time(strategy, place):
-    main = Training(strategy=strategy, task=Digits(hidden=256), steps=4, batch=128, evaluate=False)
+    main = Training(strategy=strategy, task=Digits(hidden_size=256), steps=4, batch=128, evaluate=False)
     workers, cluster = place.num_workers, place.cluster
     return mean_step(split(ENGINE.run(planned(main, cluster, workers), cluster, workers=workers))).step_time
 
 
 @functools.cache
 def traced():
-    return task_workload(Digits(hidden=256))
+    return task_workload(Digits(hidden_size=256))
 
 
 def test_an_order_of_ones_own_says_how_many_stages_there_are():
-    strategy = parse("spp:order=F2B2/FBFB,micro_batches=2").planned(task_workload(Deep()), Placement(CLUSTER, 3), 8)
+    strategy = parse("spp:order=F2B2/FBFB,num_microbatches=2").planned(task_workload(Deep()), Placement(CLUSTER, 3), 8)
     assert len(parse_plan(strategy.plan).stages) == 2 and strategy.order == "F2B2/FBFB"
 
 
@@ -430,7 +430,7 @@ def test_memory_is_that_of_the_whole_model_and_of_one_stage_of_the_rest():
 
 
 def test_a_transformer_is_cut_where_the_cluster_says():
-    strategy = SPP(stages=3, micro_batches=8).planned(task_workload(Characters()), Placement(CLUSTER, 3), 16)
+    strategy = SPP(pp=3, num_microbatches=8).planned(task_workload(Characters()), Placement(CLUSTER, 3), 16)
     assert len(strategy.plan.split("/")) == 3 and parse(str(strategy)) == strategy
     assert strategy.planned(task_workload(Characters()), Placement(CLUSTER, 3), 16) == strategy
 
@@ -438,7 +438,7 @@ def test_a_transformer_is_cut_where_the_cluster_says():
 def test_a_pipeline_crosses_slow_wires_once():
     """Two places with every second worker each; stages in the order of ranks would cross at every boundary."""
     place, workload = Placement(sites(*"abab"), 4), traced()
-    strategy, blind = SPP(stages=4, micro_batches=8), SPP(stages=4, micro_batches=8, ordering="given")
+    strategy, blind = SPP(pp=4, num_microbatches=8), SPP(pp=4, num_microbatches=8, device_order="given")
     stages = parse_plan(strategy.planned(workload, place, 128).plan).stages
     assert sum(a.ranks[0] % 2 != b.ranks[0] % 2 for a, b in itertools.pairwise(stages)) == 1
     assert blind.planned(workload, place, 128).plan == "1@0/1@1/1@2/1@3"
@@ -448,7 +448,7 @@ def test_a_pipeline_crosses_slow_wires_once():
 
 
 def test_evaluation_on_the_way_sees_all_stages():
-    strategy = parse("spp:stages=3,replicate=false")
+    strategy = parse("spp:pp=3,replicate=false")
     main = Training(strategy=strategy, task=Deep(), steps=4, batch=16, targets=Targets(evaluate_every=2), seed=3)
     result = run(ENGINE, main, 3).results[0]
     model, batches, found = Deep().model(0), Deep().batches(0, 1, 16, 3), []
@@ -490,12 +490,12 @@ def test_a_loss_that_is_not_finite_stops_every_stage_in_the_same_step(text, work
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("spp:chunks=2", "an interleaved schedule has 2 or more"),
+        ("spp:virtual_stages=2", "an interleaved schedule has 2 or more"),
         ("spp:schedule=interleaved", "an interleaved schedule has 2 or more"),
-        ("spp:schedule=interleaved,chunks=2,stages=1", "nothing to interleave"),
+        ("spp:schedule=interleaved,virtual_stages=2,pp=1", "nothing to interleave"),
         ("spp:schedule=gpipe,order=FB", "is an order of its own"),
-        ("spp:stages=3,plan=1@0/1@1", "unlike stages or chunks"),
-        ("spp:stages=3,order=F4B4/F4B4", "is of 2 stage"),
+        ("spp:pp=3,plan=1@0/1@1", "unlike pp or virtual_stages"),
+        ("spp:pp=3,order=F4B4/F4B4", "is of 2 stage"),
         ("spp:plan=3@0,order=F4B4/F4B4", "is of 2 stage"),
         ("spp:order=F2B2/F2B2", "compute each of its blocks once"),
         ("spp:replicate=false,plan=1@0+1", "replicate=false excludes them"),
@@ -510,13 +510,13 @@ def test_settings_that_contradict_each_other_are_refused(text, words):
 @pytest.mark.parametrize(
     ("text", "workers", "batch", "words"),
     [
-        ("spp:micro_batches=9", 2, 8, "cannot be cut into 9 micro-batches"),
-        ("spp:stages=7", 8, 16, "cannot be laid on 8"),
-        ("spp:stages=1,idle=false", 4, 8, "a sample per device"),
+        ("spp:num_microbatches=9", 2, 8, "cannot be cut into 9 micro-batches"),
+        ("spp:pp=7", 8, 16, "cannot be laid on 8"),
+        ("spp:pp=1,allow_idle=false", 4, 8, "a sample per device"),
         ("spp:plan=3@0/2@1", 2, 16, "is for 5 part"),
         ("spp:plan=3@0/3@2", 2, 16, "2 worker"),
         ("spp:plan=3@0/3@1+2", 3, 7, "among 2 workers, and the smallest of 4 in a batch of 7 has 1 sample"),
-        ("spp:stages=3", 2, 16, "3 stages need as many workers|cannot be laid"),
+        ("spp:pp=3", 2, 16, "3 stages need as many workers|cannot be laid"),
     ],
 )
 def test_plans_that_cannot_be_are_refused(text, workers, batch, words):

@@ -25,8 +25,10 @@ from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import Exploding
 
 SIZES = {
-    "gpt2": lambda: gpt2(GPT2Size(width=64, depth=2, num_heads=4, length=32, vocabulary=100)),
-    "llama": lambda: llama(LlamaSize(width=64, depth=2, num_heads=4, length=32, vocabulary=100, inner=160)),
+    "gpt2": lambda: gpt2(GPT2Size(hidden_size=64, num_layers=2, num_heads=4, seq_len=32, vocab_size=100)),
+    "llama": lambda: llama(
+        LlamaSize(hidden_size=64, num_layers=2, num_heads=4, seq_len=32, vocab_size=100, intermediate_size=160)
+    ),
 }
 
 
@@ -108,16 +110,16 @@ def test_the_losses_of_one_process(name):
     task = get_task(name)
     split, plain = (
         train(SIMULATED, parse(text), task, workers, steps=2)
-        for text, workers in (("tensor_parallel:size=2", 4), ("synchronous", 2))
+        for text, workers in (("tensor_parallel:tp=2", 4), ("synchronous", 2))
     )
     for worker in range(4):
         assert split[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-5)
 
 
-@pytest.mark.parametrize("text", ["tensor_parallel:size=2", "tensor_parallel:size=4"])
+@pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "tensor_parallel:tp=4"])
 def test_the_closed_form_is_the_simulation(text):
     run = Run(workload=model("llama"), cluster="ethernet-10g", workers=4, strategy=text, batch=8)
-    closed, simulated = run.predict(), run.predict(simulated=True)
+    closed, simulated = run.predict(), run.predict(simulate=True)
     assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
     assert closed.bytes_per_rank == simulated.bytes_per_rank
     assert closed.messages_per_rank == simulated.messages_per_rank
@@ -125,7 +127,7 @@ def test_the_closed_form_is_the_simulation(text):
 
 def test_a_loss_that_is_not_finite_stops_all_groups():
     """That of the second group, whose two workers see it themselves."""
-    training = Training(strategy=parse("tensor_parallel:size=2"), task=Exploding(rank=1, step=2), steps=5, batch=6)
+    training = Training(strategy=parse("tensor_parallel:tp=2"), task=Exploding(rank=1, step=2), steps=5, batch=6)
     ends = {}
 
     def main(ctx):
@@ -139,7 +141,7 @@ def test_a_loss_that_is_not_finite_stops_all_groups():
 
 
 def test_sizes_that_do_not_fit():
-    with pytest.raises(StrategyError, match="size=1 splits nothing"):
-        parse("tensor_parallel:size=1")
-    with pytest.raises(StrategyError, match="6 workers make no whole groups of size=4"):
-        parse("tensor_parallel:size=4").roles(6)
+    with pytest.raises(StrategyError, match="tp=1 splits nothing"):
+        parse("tensor_parallel:tp=1")
+    with pytest.raises(StrategyError, match="6 workers make no whole groups of tp=4"):
+        parse("tensor_parallel:tp=4").roles(6)

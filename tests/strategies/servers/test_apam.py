@@ -37,7 +37,7 @@ def serial(strategy, task, steps, batch):
     for k in range(1, steps + 1):
         model.zero_grad()
         task.loss(model, batches.take()).backward()
-        alpha = strategy.rate / (math.sqrt(k) if strategy.step == "inverse_root" else 1)
+        alpha = strategy.lr / (math.sqrt(k) if strategy.lr_schedule == "inverse_root" else 1)
         if strategy.bias_correction:
             alpha = alpha * math.sqrt(1 - strategy.beta2**k) / (1 - strategy.beta1**k)
         for i, p in enumerate(parameters):
@@ -58,7 +58,7 @@ def serial(strategy, task, steps, batch):
     [
         "apam",
         "apam:bias_correction=false,eps=1e-30",
-        "apam:step=inverse_root,weight_decay=0.1,beta1=0.8,beta2=0.99,rate=0.01",
+        "apam:lr_schedule=inverse_root,weight_decay=0.1,beta1=0.8,beta2=0.99,lr=0.01",
     ],
 )
 def test_one_worker_is_serial_amsgrad_bit_for_bit(text):
@@ -68,7 +68,7 @@ def test_one_worker_is_serial_amsgrad_bit_for_bit(text):
 
 def test_without_a_maximum_it_is_adam():
     """torch's Adam puts eps elsewhere, so that a tiny one is needed for them to be the same rule."""
-    mine = harness.train(SimulatedEngine(), parse("apam:rule=adam,rate=0.01,eps=1e-30"), Curve(), 1, steps=8)
+    mine = harness.train(SimulatedEngine(), parse("apam:rule=adam,lr=0.01,eps=1e-30"), Curve(), 1, steps=8)
     for a, b in zip(mine[0]["weights"], harness.plain_loop(Curve(rate=0.01), steps=8, batch=8), strict=True):
         torch.testing.assert_close(a, b, rtol=1e-4, atol=1e-5)
 
@@ -88,7 +88,7 @@ def replay(strategy, x, log):
     m, v, vhat = (torch.zeros_like(x) for _ in range(3))
     for k, gradient in enumerate(log, start=1):
         g = gradient.double() + strategy.weight_decay * x
-        alpha = strategy.rate / (math.sqrt(k) if strategy.step == "inverse_root" else 1)
+        alpha = strategy.lr / (math.sqrt(k) if strategy.lr_schedule == "inverse_root" else 1)
         m = strategy.beta1 * m + (1 - strategy.beta1) * g
         v = strategy.beta2 * v + (1 - strategy.beta2) * g * g
         vhat = torch.maximum(vhat, v)
@@ -108,10 +108,10 @@ def replay(strategy, x, log):
 @pytest.mark.parametrize(
     "text",
     [
-        "apam:rate=0.01",
-        "apam:rule=adam,step=inverse_root,weight_decay=0.1,rate=0.01",
+        "apam:lr=0.01",
+        "apam:rule=adam,lr_schedule=inverse_root,weight_decay=0.1,lr=0.01",
         "apam:rule=momentum,beta1=0.5",
-        "apam:rule=sgd,rate=0.1",
+        "apam:rule=sgd,lr=0.1",
     ],
 )
 def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
@@ -173,7 +173,7 @@ def test_all_gradients_are_applied_and_the_mean_delay_is_one_less_than_the_worke
 
 
 def test_artificial_delays_are_uniform():
-    record = run("apam:max_delay=4,rate=0.0001", Curve(), 1, 400)
+    record = run("apam:max_delay=4,lr=0.0001", Curve(), 1, 400)
     delays = [mark.values["staleness"] for mark in record.logs[0].steps]
     assert delays[0] == 0 and delays[1] <= 1
     counts = [delays[5:].count(delay) for delay in range(5)]
@@ -184,7 +184,7 @@ def test_artificial_delays_are_uniform():
 def test_settings_that_cannot_be_are_refused():
     with pytest.raises(StrategyError, match="draws the delays of one worker, and 2 have"):
         parse("apam:max_delay=3").roles(2)
-    for text, words in [("rate=0", "too small"), ("beta1=1", "below 1"), ("eps=0", "a number above 0")]:
+    for text, words in [("lr=0", "too small"), ("beta1=1", "below 1"), ("eps=0", "a number above 0")]:
         with pytest.raises(StrategyError, match=words):
             parse(f"apam:{text}")
 
@@ -216,5 +216,5 @@ def test_quality_does_not_depend_on_the_number_of_workers():
         for workers in (1, 4, 8)
     }
     assert max(accuracy.values()) - min(accuracy.values()) < 0.05 and min(accuracy.values()) > 0.9
-    plain = run("apam:rule=sgd,rate=0.05", Digits(), 8, 50, batch=256).results[0]["metric"]["accuracy"]
+    plain = run("apam:rule=sgd,lr=0.05", Digits(), 8, 50, batch=256).results[0]["metric"]["accuracy"]
     assert plain < accuracy[8]

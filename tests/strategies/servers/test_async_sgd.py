@@ -65,15 +65,15 @@ def weights_of(text, task, workers, **options):
 @pytest.mark.parametrize("step", ["constant", "static", "per_update"])
 def test_one_worker_is_the_serial_trajectory(step):
     serial = harness.plain_loop(Curve(), steps=6, batch=8)
-    mine = weights_of(f"async_sgd:step={step}", Curve(), 1, steps=6)
+    mine = weights_of(f"async_sgd:lr_schedule={step}", Curve(), 1, steps=6)
     assert all(map(torch.equal, mine, serial))
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_gathering_all_is_synchronous_averaging_in_the_order_of_ranks(workers):
     """Bit for bit that of the synchronous server, which sums in the same order; shares differ in size."""
-    mine = weights_of("async_sgd:gather=none", Curve(), workers, steps=6)
-    other = weights_of("parameter_server:shard=tensors", Curve(), workers, steps=6)
+    mine = weights_of("async_sgd:grads_per_update=none", Curve(), workers, steps=6)
+    other = weights_of("parameter_server:partition=tensors", Curve(), workers, steps=6)
     assert all(map(torch.equal, mine, other))
 
 
@@ -88,7 +88,7 @@ def test_unused_frozen_and_tied_parameters():
 
 def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
     """From the versions that gradients were computed at, all else follows: w_{t+1} = w_t - rate * g(w_{t - tau_t})."""
-    record = run("async_sgd:step=constant", Lined(), 3, 8, batch=3)
+    record = run("async_sgd:lr_schedule=constant", Lined(), 3, 8, batch=3)
     path = [Lined.start]
     for delay in ages(record):
         path.append(path[-1] - Lined().rate * path[len(path) - 1 - delay])
@@ -122,15 +122,15 @@ def load(parameters, values):
 @pytest.mark.parametrize(
     ("text", "factor"),
     [
-        ("async_sgd:step=constant", lambda t, tau: 1),
-        ("async_sgd:gather=3,step=decaying,kappa=0.5", lambda t, tau: 1 / (1 + 0.5 * 1) / t),
-        ("async_sgd:gather=2,step=per_update", lambda t, tau: 1 / max(1, tau)),
+        ("async_sgd:lr_schedule=constant", lambda t, tau: 1),
+        ("async_sgd:grads_per_update=3,lr_schedule=decaying,kappa=0.5", lambda t, tau: 1 / (1 + 0.5 * 1) / t),
+        ("async_sgd:grads_per_update=2,lr_schedule=per_update", lambda t, tau: 1 / max(1, tau)),
     ],
 )
 def test_replaying_the_log_of_gradients_gives_every_gradient_and_every_model_bit_for_bit(text, factor, updates):
     """Gradients are recomputed at the model of the version they name, and applied by a loop without any server."""
     workers, batch, task = 5, 17, Curve()
-    gather = parse(text).gather
+    gather = parse(text).grads_per_update
     run(text, task, workers, 6, batch=batch, cluster=UNEQUAL, compute=Roofline())
     model = task.model(0)
     parameters = list(model.parameters())
@@ -227,9 +227,9 @@ def test_the_step_is_stable_just_below_the_boundary_and_not_just_above(delay):
     steps = 300
     below, above = (
         abs(
-            run("async_sgd:step=constant", Lined(rate=share * boundary), delay + 1, steps, batch=delay + 1).results[0][
-                "metric"
-            ]["x"]
+            run(
+                "async_sgd:lr_schedule=constant", Lined(rate=share * boundary), delay + 1, steps, batch=delay + 1
+            ).results[0]["metric"]["x"]
         )
         for share in (0.97, 1.03)
     )
@@ -287,9 +287,9 @@ def test_the_bound_is_kept_by_dropping():
 @pytest.mark.parametrize("gather", [1, 2])
 def test_the_bound_is_kept_by_blocking_and_nothing_is_dropped(gather):
     bound = 3 if gather == 1 else 1
-    loose = run(f"async_sgd:gather={gather}", Curve(), 4, 20, cluster=UNEQUAL, compute=Roofline())
+    loose = run(f"async_sgd:grads_per_update={gather}", Curve(), 4, 20, cluster=UNEQUAL, compute=Roofline())
     record = run(
-        f"async_sgd:gather={gather},max_staleness={bound},late=block",
+        f"async_sgd:grads_per_update={gather},max_staleness={bound},on_stale=block",
         Curve(),
         4,
         20,
@@ -302,17 +302,17 @@ def test_the_bound_is_kept_by_blocking_and_nothing_is_dropped(gather):
 
 def test_backup_workers_are_synchronous_steps_without_the_latest():
     """gather = W - 1 with max_staleness = 0: the slow worker's gradients come too late and are dropped."""
-    record = run("async_sgd:gather=3,max_staleness=0", Curve(), 4, 10, cluster=UNEQUAL, compute=Roofline())
+    record = run("async_sgd:grads_per_update=3,max_staleness=0", Curve(), 4, 10, cluster=UNEQUAL, compute=Roofline())
     assert set(ages(record)) == {0} and dropped(record)
 
 
 def test_settings_that_cannot_be_are_refused():
-    with pytest.raises(StrategyError, match="gather=5 waits for more gradients than 4"):
-        parse("async_sgd:gather=5").roles(4)
-    with pytest.raises(StrategyError, match="use max_staleness=3, or late=drop"):
-        parse("async_sgd:max_staleness=2,late=block").roles(4)
+    with pytest.raises(StrategyError, match="grads_per_update=5 waits for more gradients than 4"):
+        parse("async_sgd:grads_per_update=5").roles(4)
+    with pytest.raises(StrategyError, match="use max_staleness=3, or on_stale=drop"):
+        parse("async_sgd:max_staleness=2,on_stale=block").roles(4)
     with pytest.raises(StrategyError, match="give max_staleness"):
-        parse("async_sgd:late=block")
+        parse("async_sgd:on_stale=block")
     with pytest.raises(StrategyError, match=r"kappa=-1\.0"):
         parse("async_sgd:kappa=-1")
 
@@ -320,12 +320,12 @@ def test_settings_that_cannot_be_are_refused():
 def test_rates_answer_to_staleness():
     """One update of size rate * factor on x: the first gradient is 1 everywhere."""
     for text, factor in [
-        ("async_sgd:step=constant", 1),
-        ("async_sgd:step=static", 1 / 4),
-        ("async_sgd:step=static,kappa=0.5", 1 / 2.5),
-        ("async_sgd:step=static,max_staleness=1", 1 / 2),
-        ("async_sgd:step=per_update", (1 + 1 + 1 / 2 + 1 / 3) / 4),
-        ("async_sgd:step=decaying", (1 + 1 / 2 + 1 / 3 + 1 / 4) / 16),
+        ("async_sgd:lr_schedule=constant", 1),
+        ("async_sgd:lr_schedule=static", 1 / 4),
+        ("async_sgd:lr_schedule=static,kappa=0.5", 1 / 2.5),
+        ("async_sgd:lr_schedule=static,max_staleness=1", 1 / 2),
+        ("async_sgd:lr_schedule=per_update", (1 + 1 + 1 / 2 + 1 / 3) / 4),
+        ("async_sgd:lr_schedule=decaying", (1 + 1 / 2 + 1 / 3 + 1 / 4) / 16),
     ]:
         record = run(text, Lined(rate=0.01), 4, 1, batch=4)
         used = len(ages(record))
@@ -337,7 +337,7 @@ def test_rates_answer_to_staleness():
 
 @pytest.mark.parametrize(
     ("workload", "workers", "bound"),
-    [("resnet50", 2, "computing"), ("resnet50", 12, "the wire")],
+    [("resnet50", 2, "computing"), ("resnet50", 12, "the link")],
 )
 @pytest.mark.parametrize("text", ["async_sgd", "apam"])
 def test_time_is_that_of_the_closed_form(text, workload, workers, bound):
@@ -348,7 +348,7 @@ def test_time_is_that_of_the_closed_form(text, workload, workers, bound):
     found = [step.shares.time for rank in split(record).ranks[:workers] for step in rank.steps[2:-1]]
     assert statistics.fmean(found) == pytest.approx(form.step_time, rel=0.03)
     alone = form.compute + 2 * 102.2e6 / 1.2e9
-    assert (form.step_time > 1.5 * alone) == (bound == "the wire")
+    assert (form.step_time > 1.5 * alone) == (bound == "the link")
 
 
 def test_a_step_sends_eight_bytes_for_each_parameter():
@@ -362,7 +362,7 @@ def test_a_step_sends_eight_bytes_for_each_parameter():
 # Ends
 
 
-@pytest.mark.parametrize("text", ["async_sgd", "async_sgd:gather=2", "apam"])
+@pytest.mark.parametrize("text", ["async_sgd", "async_sgd:grads_per_update=2", "apam"])
 def test_a_loss_that_is_not_finite_stops_everybody_within_two_steps(text):
     ends = {}
     training = Training(strategy=parse(text), task=Exploding(rank=1, step=2), steps=9, batch=6)
@@ -385,7 +385,8 @@ def test_all_have_the_last_model_at_the_end():
 
 
 @pytest.mark.parametrize(
-    "text", ["async_sgd:gather=2,max_staleness=1,late=block", "async_sgd:gather=2,max_staleness=0"]
+    "text",
+    ["async_sgd:grads_per_update=2,max_staleness=1,on_stale=block", "async_sgd:grads_per_update=2,max_staleness=0"],
 )
 def test_a_saved_run_goes_on_bit_for_bit_where_gradients_are_gathered(text, tmp_path):
     whole = train_saved(text, tmp_path / "whole", 7, workers=3, task=Noisy())
@@ -399,7 +400,7 @@ def test_a_saved_run_goes_on_bit_for_bit_where_gradients_are_gathered(text, tmp_
 @pytest.mark.parametrize(
     ("text", "number", "how"),
     [
-        ("async_sgd:gather=2", signal.SIGKILL, "was killed by SIGKILL in step 5"),
+        ("async_sgd:grads_per_update=2", signal.SIGKILL, "was killed by SIGKILL in step 5"),
         ("apam", signal.SIGTERM, "was stopped by SIGTERM in step 5"),
     ],
 )

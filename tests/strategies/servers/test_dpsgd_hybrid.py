@@ -24,7 +24,7 @@ FOUR = (1 / 4,) * 4
 
 def test_2_machines_of_one_worker_are_an_asynchronous_server():
     task = Quadratic(weights=FOUR)
-    ours, server = (history(text, task, 6) for text in ("dpsgd_hybrid:period=1", "async_sgd:step=static"))
+    ours, server = (history(text, task, 6) for text in ("dpsgd_hybrid:period=1", "async_sgd:lr_schedule=static"))
     for mine, other in zip(ours.end, server.end, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 

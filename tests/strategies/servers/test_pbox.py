@@ -27,7 +27,7 @@ class Nesterov(Curve):
 
 def test_1_weights_do_not_depend_on_chunks_and_cards():
     """Bit for bit, with sums of four that are rounded."""
-    servers = ["parameter_server", "pbox", "pbox:chunk_size=16B", "pbox:chunk_size=40B,cards=3,overlap=false"]
+    servers = ["parameter_server", "pbox", "pbox:chunk_size=16B", "pbox:chunk_size=40B,nics=3,overlap=false"]
     first, *others = (train(SIMULATED, parse(text), Nesterov(), 4)[0]["weights"] for text in servers)
     assert all(all(map(torch.equal, first, other)) for other in others)
 
@@ -68,8 +68,8 @@ def exchange(text, cluster, workers=4, numel=MEGABYTE):
 
 def test_5_chunks_may_be_too_large_and_too_small():
     """Where a message costs 5 us, sums and new values pass each other with some chunks, and wait for many."""
-    transport = {"name": "RDMA", "per_message": "5 us", "source": "chosen"}
-    cluster = {"base": "ethernet-10g", "topology": {"wire": {"transport": transport}}}
+    transport = {"name": "RDMA", "message_overhead": "5 us", "source": "chosen"}
+    cluster = {"base": "ethernet-10g", "topology": {"link": {"transport": transport}}}
     large, middle, small = (
         step_time(exchange(f"pbox:chunk_size={size},overlap=false", cluster, workers=2))
         for size in ("1MB", "64kB", "4kB")
@@ -79,7 +79,7 @@ def test_5_chunks_may_be_too_large_and_too_small():
 
 def test_6_a_server_needs_the_wires_of_all_workers():
     """Then it is as fast as a server for each worker; with one wire it takes as many times as long."""
-    fat = {"base": "ethernet-10g", "overrides": {"wires": [{"node": 4, "rate": "40 Gbit/s"}]}}
+    fat = {"base": "ethernet-10g", "overrides": {"links": [{"node": 4, "bandwidth": "40 Gbit/s"}]}}
     central, thin = (step_time(exchange(f"pbox:{EXCHANGED}", cluster)) for cluster in (fat, "ethernet-10g"))
     sharded = step_time(exchange("parameter_server:servers=4", "ethernet-10g"))
     assert central == pytest.approx(sharded, rel=0.01)
@@ -89,8 +89,8 @@ def test_6_a_server_needs_the_wires_of_all_workers():
 @pytest.mark.parametrize("workers", [2, 4, 8])
 def test_7_between_racks_travel_sums(workers):
     """2 (R - 1)/R M leave a rack, however many workers it has; and it is faster for it on a slow core."""
-    wire = {"rate": "10 Gbit/s", "latency": "10 us"}
-    topology = {"kind": "two_level", "wire": wire, "nodes_per_switch": 5, "oversubscription": 10.0}
+    wire = {"bandwidth": "10 Gbit/s", "latency": "10 us"}
+    topology = {"kind": "two_level", "link": wire, "nodes_per_switch": 5, "oversubscription": 10.0}
     cluster = {"base": "ethernet-10g", "topology": topology}
     record = exchange(f"pbox:racks=2,{EXCHANGED}", cluster, workers)
     place = Placement(load_table(cluster), workers, parse("pbox:racks=2").roles(workers).services)

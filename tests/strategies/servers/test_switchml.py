@@ -81,7 +81,7 @@ def test_loss_is_drawn_from_the_seed():
 
 
 def test_what_is_lost_and_when_does_not_depend_on_numbers():
-    main = Steps(parse("switchml:payload=8B,slots=2,loss=0.1"), Golden(), steps=2, batch=8)
+    main = Steps(parse("switchml:payload=8B,slots=2,packet_loss=0.1"), Golden(), steps=2, batch=8)
     shapes, numbers = run(SimulatedEngine(), main, 3, meta=True), run(SimulatedEngine(), main, 3)
     assert [log.ops for log in shapes.logs] == [log.ops for log in numbers.logs]
 
@@ -139,7 +139,7 @@ def test_elements_per_second_of_the_paper():
 
 
 def test_equals_one_process_to_what_integers_can_hold():
-    for text in ("switchml", "switchml:factor=1048576.0,loss=0.05,slots=4,payload=8B"):
+    for text in ("switchml", "switchml:scale=1048576.0,packet_loss=0.05,slots=4,payload=8B"):
         result = train(SimulatedEngine(), parse(text), Curve(), 3, steps=20, batch=12)
         for mine, plain in zip(result[0]["weights"], plain_loop(Curve(), steps=20, batch=12), strict=True):
             torch.testing.assert_close(mine, plain, rtol=2e-3, atol=2e-3)
@@ -149,8 +149,10 @@ def test_equals_one_process_to_what_integers_can_hold():
 
 def test_the_packet_is_what_the_cluster_takes():
     def payload(mtu):
-        wire = Wire(rate="1 Gbit/s", latency="1 us", mtu=mtu) if mtu else Wire(rate="1 Gbit/s", latency="1 us")
-        place = Placement(cluster(Star(wire=wire)), 2, SWITCH)
+        wire = (
+            Wire(bandwidth="1 Gbit/s", latency="1 us", mtu=mtu) if mtu else Wire(bandwidth="1 Gbit/s", latency="1 us")
+        )
+        place = Placement(cluster(Star(link=wire)), 2, SWITCH)
         return SwitchML().planned(None, place, 2).payload
 
     assert [payload(mtu) for mtu in ("1500 B", "9000 B", "65536 B", None)] == [1456, 8956, 65_488, 8956]
@@ -159,14 +161,14 @@ def test_the_packet_is_what_the_cluster_takes():
 
 @pytest.mark.parametrize(("text", "payload"), [("switchml", 1456), ("switchml:payload=256B", 256)])
 def test_payload_and_mtu_are_told(text, payload):
-    place = Placement(cluster(Star(wire=Wire(rate="1 Gbit/s", latency="1 us", mtu="1500 B"))), 2, SWITCH)
+    place = Placement(cluster(Star(link=Wire(bandwidth="1 Gbit/s", latency="1 us", mtu="1500 B"))), 2, SWITCH)
     workload = task_workload(Golden())
     notes = parse(text).planned(workload, place, 2).cost(workload, place, 2).notes
-    assert f"packets carry {payload} bytes of integers; the mtu of the wires is 1500 bytes" in notes
+    assert f"packets carry {payload} bytes of integers; the mtu of the links is 1500 bytes" in notes
 
 
 def test_what_cannot_be_is_refused():
-    for bad in ("payload=6B", "payload=1MiB", "slots=0", "factor=0.0", "timeout=0.0", "loss=0.6", "burst=0"):
+    for bad in ("payload=6B", "payload=1MiB", "slots=0", "scale=0.0", "timeout=0.0", "packet_loss=0.6", "burst=0"):
         with pytest.raises(StrategyError):
             parse(f"switchml:{bad}")
     with pytest.raises(StrategyError, match="needs 1 service"):
@@ -219,14 +221,14 @@ def test_real_processes_sum_over_udp(loss):
 def test_an_emulated_switch_sums_at_the_rate_of_the_wires():
     from geartrain.engines.emulated.engine import EmulatedEngine
 
-    wire = Wire(rate="50 Mbit/s", latency="0 s", mtu="9000 B")
+    wire = Wire(bandwidth="50 Mbit/s", latency="0 s", mtu="9000 B")
     main = Sums(replace(SETTINGS, width=2239, timeout=0.1), (500_000,) * 3)
-    record = EmulatedEngine().run(main, cluster(Star(wire=wire)), workers=3, services=SWITCH)
+    record = EmulatedEngine().run(main, cluster(Star(link=wire)), workers=3, services=SWITCH)
     for tensors, _ in record.results[:3]:
         assert torch.equal(tensors[2], record.results[0][0][2])
         torch.testing.assert_close(tensors[2], main.exact(3)[2], rtol=1e-6, atol=1e-6)
     best = min(max(times) for times in zip(*[took for _, took in record.results[:3]], strict=True))
-    assert best >= 0.9 * 2e6 / wire.goodput, "not faster than the wire"
+    assert best >= 0.9 * 2e6 / wire.goodput, "not faster than the link"
     carried = record.link_bytes["node-1.up"]
     assert 3 * 2e6 <= carried <= 3 * 2e6 * 1.5, "what was sent again is counted, too"
     assert record.link_bytes["node-1.down"] >= 3 * 2e6

@@ -85,7 +85,7 @@ def test_gradient_scaler_skips_a_step_on_all_workers():
 def test_a_step_before_the_last_backward_exchanges_what_there_is():
     def main(ctx):
         model, optimizer = small(ctx)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, accumulate=3):
+        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, num_microbatches=3):
             for _ in range(2):
                 model(inputs_of(ctx)).sum().backward()
             optimizer.step()
@@ -238,7 +238,7 @@ def test_a_backward_that_broke_off(workers):
         model, optimizer = small(ctx)
         hidden = torch.ones(2, 3, requires_grad=True)
         hidden.register_hook(lambda gradient: 1 / 0)
-        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, accumulate=2):
+        with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, num_microbatches=2):
             with pytest.raises(ZeroDivisionError):
                 model(hidden).sum().backward()
             optimizer.zero_grad()
@@ -287,7 +287,7 @@ def test_what_is_refused():
     refused(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
     refused(r"(?s)peer_to_peer cannot be attached.*a part of the model", "peer_to_peer")
     refused("single trains in one process", "single")
-    refused("accumulate=0", accumulate=0)
+    refused("num_microbatches=0", num_microbatches=0)
     refused("nothing would be trained", model=lambda ctx: nn.Linear(3, 1).requires_grad_(False), optimizer=other)
     refused(r"trains 2 parameter\(s\) that are not the model's", optimizer=other)
     refused(r"worker\(s\) 1 attach something different", model=lambda ctx: nn.Linear(3, 1 + ctx.rank))

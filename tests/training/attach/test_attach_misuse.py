@@ -169,7 +169,7 @@ def test_optimizers_that_differ_between_workers():
             pass
 
     for main in (rates, trained):
-        with pytest.raises(StrategyError, match="what differs: optimizer, its settings or how far it has trained"):
+        with pytest.raises(StrategyError, match="what differs: optimizer, its options or how far it has trained"):
             run(main)
 
 

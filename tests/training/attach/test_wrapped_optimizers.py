@@ -58,7 +58,7 @@ def weights(wrap, strategy, backwards):
     def main(ctx):
         model, optimizer = small(ctx)
         given = wrap(optimizer)
-        with geartrain.attach(parse(strategy), model, given, ctx, accumulate=backwards) as stepper:
+        with geartrain.attach(parse(strategy), model, given, ctx, num_microbatches=backwards) as stepper:
             assert stepper is given
             assert geartrain.attached(given) is geartrain.attached(optimizer)
             for _ in range(4):

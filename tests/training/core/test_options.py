@@ -44,7 +44,7 @@ def test_what_fits_is_taken_and_class_attributes_are_no_settings():
         ({"kept": 1.0}, "kept=1.0 is too large; give 0 or more and below 1"),
         ({"density": 0}, "density=0 is too small; give a number above 0 and at most 1"),
         ({"order": "middle"}, "give first or last"),
-        ({"period": None}, "give a whole number"),
+        ({"period": None}, "give an integer"),
     ],
 )
 def test_what_does_not_fit_is_refused_with_what_does(settings, words):

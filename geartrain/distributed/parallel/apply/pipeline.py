@@ -92,8 +92,8 @@ class StagedWorker(Worker):
         if self._shards:
             if sum(len(trainable(module)) for module in self._pieces.values()) > len(places):
                 raise StrategyError(
-                    f"pipeline: shard=true with a parameter of {task.name} that two pieces on one worker share; "
-                    "use shard=false, or chunks=1"
+                    f"pipeline: fsdp=true with a parameter of {task.name} that two pieces on one worker share; "
+                    "use fsdp=false, or virtual_stages=1"
                 )
             for module in self._pieces.values():
                 shard_whole(module, mesh["shard"], self._shards)
@@ -146,7 +146,7 @@ class StagedWorker(Worker):
         if batch.num_samples % count:
             raise StrategyError(
                 f"pipeline: {batch.num_samples} sample(s) of a pipeline make no {count} equal micro-batches; "
-                "give another batch, or micro_batches that divide it"
+                "give another batch, or num_microbatches that divide it"
             )
         samples = batch.num_samples // count
         for module in self._pieces.values():

@@ -76,7 +76,7 @@ def _run(task: Task, pieces: Sequence[nn.Module], parts: Sequence[Part], batch: 
         given.append(passed)
         if place < len(parts) - 1 and str(passed.dtype).removeprefix("torch.") != parts[place].dtype:
             raise TypeError(
-                f"it hands on {passed.dtype}, and a run on shapes said {parts[place].dtype}: use no autocast"
+                f"it hands on {passed.dtype}, and a run on meta tensors said {parts[place].dtype}: use no autocast"
             )
     for parameter in (parameter for piece in pieces for parameter in piece.parameters()):
         parameter.grad = None

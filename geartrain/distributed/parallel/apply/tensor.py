@@ -137,8 +137,9 @@ def _share_positions(model: nn.Module, block: SequenceBlock, mesh: DeviceMesh) -
             return None
         if whole.shape[1] % mesh.size():
             raise StrategyError(
-                f"sequence=true: {mesh.size()} workers cannot share {whole.shape[1]} positions evenly; pad the samples "
-                "to a multiple of that, or use sequence=false"
+                f"sequence_parallel=true: {mesh.size()} workers cannot share {whole.shape[1]} positions evenly; "
+                f"pad the samples "
+                "to a multiple of that, or use sequence_parallel=false"
             )
         mine = DTensor.from_local(_whole(whole), mesh, (Replicate(),), run_check=False).redistribute(
             placements=(_POSITIONS,)

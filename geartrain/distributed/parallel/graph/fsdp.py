@@ -226,7 +226,7 @@ class _Walk:
         shards = self.shards
         numel = sum(map(shards.part_numel, (*self.whole, *self.ends)))
         blocks = shards.sharding.size * numel * shards.whole_size
-        if shards.place.cluster.collectives.copies:
+        if shards.place.cluster.collectives.staging_copy:
             under_way = sum(map(shards.part_numel, self.ends))
             more += shards.sharding.size * under_way * shards.whole_size + self.flat
         now = {

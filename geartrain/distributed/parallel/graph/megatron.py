@@ -184,7 +184,7 @@ def megatron_cost(layout: Layout) -> Cost:
     memory = max(map(layout.memory, stages), key=total)
     notes = (
         f"as Megatron-LM runs it: {copies} copies, {layout.stages} stage(s), {share.tensor} neighbour(s) share each "
-        f"linear map; {micro_batches} micro-batch(es) of {share.samples} sample(s)",
+        f"linear layer; {micro_batches} micro-batch(es) of {share.samples} sample(s)",
     )
     return Cost(
         compute=compute,

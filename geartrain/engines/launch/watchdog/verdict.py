@@ -12,7 +12,7 @@ Condition = Literal["works", "waits", "finished", "lost", "stopped", "hangs"]
 """Of a rank: "stopped" by a signal, "hangs" in a call or a loop that does nothing."""
 
 _LONGEST = 200  # characters of a line that are shown; chosen
-_MORE = 'if the run waits for something outside of it, give it more time: --patience "5 min"'
+_MORE = 'if the run waits for something outside of it, give it more time: --timeout "5 min"'
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,7 @@ class PlannedLinks:
         self._fabric, self._coming = fabric, fabric.timetable.of_links()
         self._active: dict[int, list[Occurrence]] = {}
         self._draws = random.Random(stream_seed(seed, 0, "lost datagrams"))
-        fabric.loses_datagrams = any(event.does.kind == "loses" for event in placement.cluster.events)
+        fabric.loses_datagrams = any(event.action.kind == "loses" for event in placement.cluster.events)
         fabric.keep = self.keep
         self._plan_next()
 
@@ -83,7 +83,7 @@ class PlannedLinks:
         if isinstance(topology, Matrix):
             payload, round_trip = _PAYLOAD, 2 * latency
         else:
-            wire = topology.wire
+            wire = topology.link
             payload, round_trip = _PAYLOAD if wire.mtu is None else wire.mtu - wire.header, 4 * latency
         return payload / round_trip * math.sqrt(1.5 / loss) if round_trip else math.inf
 

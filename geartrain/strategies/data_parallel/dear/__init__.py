@@ -86,8 +86,8 @@ class DeAR(Strategy):
     purpose, it waits for the update. Small first groups expose less communication; large groups save latency.
 
     Example:
-        >>> str(DeAR(neighbours=4, exchange="ring"))
-        'dear:neighbours=4,exchange=ring'
+        >>> str(DeAR(modules_per_bucket=4, exchange="ring"))
+        'dear:modules_per_bucket=4,exchange=ring'
     """
 
     name = "dear"
@@ -95,24 +95,24 @@ class DeAR(Strategy):
     needs = Needs(lanes=True, attachable=True)
     on_resize = "equal"
     searched = {
-        "threshold": ("5MiB", "25MiB", "50MiB", "100MiB"),
+        "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB"),
         "exchange": ("native", "ring"),
     }
 
-    threshold: Size | None = _THRESHOLD
-    neighbours: Count | None = None
+    bucket_size: Size | None = _THRESHOLD
+    modules_per_bucket: Count | None = None
     exchange: Exchange = "native"
     tune: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.neighbours is not None and (self.threshold != _THRESHOLD or self.tune):
+        if self.modules_per_bucket is not None and (self.bucket_size != _THRESHOLD or self.tune):
             raise StrategyError(
-                f"dear: neighbours={self.neighbours} says what a group is, and so does a threshold.\n"
-                "  give neighbours alone, or threshold and tune without it"
+                f"dear: modules_per_bucket={self.modules_per_bucket} says what a group is, and so does bucket_size.\n"
+                "  give modules_per_bucket alone, or bucket_size and tune without it"
             )
-        if self.tune and not (self.threshold and _BOUNDS[0] <= self.threshold <= _BOUNDS[1]):
-            raise StrategyError("dear: tune=true needs a threshold to start from, between 1 MB and 100 MB")
+        if self.tune and not (self.bucket_size and _BOUNDS[0] <= self.bucket_size <= _BOUNDS[1]):
+            raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
         return Alone() if ctx.num_workers == 1 else _DeAR(self, ctx, loop)
@@ -120,10 +120,10 @@ class DeAR(Strategy):
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
             Equivalence(DeAR(), "equals", Synchronous()),
-            Equivalence(DeAR(threshold=None), "equals", Synchronous()),
-            Equivalence(DeAR(neighbours=1), "equals", Synchronous()),
-            Equivalence(DeAR(neighbours=1, exchange="ring"), "equals", Synchronous(exchange="ring")),
-            Equivalence(DeAR(threshold=None, exchange="ring"), "equals", Synchronous(exchange="ring")),
+            Equivalence(DeAR(bucket_size=None), "equals", Synchronous()),
+            Equivalence(DeAR(modules_per_bucket=1), "equals", Synchronous()),
+            Equivalence(DeAR(modules_per_bucket=1, exchange="ring"), "equals", Synchronous(exchange="ring")),
+            Equivalence(DeAR(bucket_size=None, exchange="ring"), "equals", Synchronous(exchange="ring")),
         )
 
     # --- closed form ------------------------------------------------------------------------------------------------
@@ -132,7 +132,9 @@ class DeAR(Strategy):
         if place.num_workers == 1:
             return Single().cost(workload, place, batch, model)
         compute = cost_terms.slowest(workload, place, batch, model)
-        groups = module_groups(workload, self.threshold if self.neighbours is None else None, self.neighbours)
+        groups = module_groups(
+            workload, self.bucket_size if self.modules_per_bucket is None else None, self.modules_per_bucket
+        )
         numels = [sum(workload.parameters[i].numel for i in group) for group in groups]
         halves = {numel: self._halves(numel, workload, place, model) for numel in set(numels)}
         parts = [halves[numel] for numel in numels]
@@ -171,9 +173,11 @@ class DeAR(Strategy):
         notes = []
         if self.exchange == "measured":
             rings = sum(part.way == "ring" for part in parts)
-            notes.append(f"exchange=measured: ring for {rings} group(s), by closed forms; a run takes what it times")
+            notes.append(
+                f"exchange=measured: ring for {rings} group(s), by the analytical model; a run takes what it times"
+            )
         if self.tune:
-            notes.append("tune=true: the threshold that tuning starts from; not the messages of tuning")
+            notes.append("tune=true: the bucket_size that tuning starts from; not the messages of tuning")
         return notes
 
 
@@ -203,10 +207,10 @@ def _pipeline(strategy: DeAR, ctx: Context, model: nn.Module, optimizer: Optimiz
         ctx,
         model,
         optimizer,
-        threshold=strategy.threshold,
-        neighbours=strategy.neighbours,
+        threshold=strategy.bucket_size,
+        neighbours=strategy.modules_per_bucket,
         exchange=strategy.exchange,
-        tuner=Tuner(*_BOUNDS, start=float(strategy.threshold or 0)) if strategy.tune else None,
+        tuner=Tuner(*_BOUNDS, start=float(strategy.bucket_size or 0)) if strategy.tune else None,
     )
 
 

@@ -55,8 +55,8 @@ class GossipFL(Strategy):
     workers have the same weight, whatever their share of the samples, and must take the same number of steps.
 
     Example:
-        >>> str(GossipFL(density=0.1, fast=1.0))
-        'gossipfl:density=0.1,fast=1.0'
+        >>> str(GossipFL(density=0.1, fast_fraction=1.0))
+        'gossipfl:density=0.1,fast_fraction=1.0'
     """
 
     name = "gossipfl"
@@ -67,7 +67,7 @@ class GossipFL(Strategy):
 
     density: Share = 0.01
     order: Literal["adapt_then_combine", "combine_then_adapt"] = "adapt_then_combine"
-    fast: Share = 0.4
+    fast_fraction: Share = 0.4
     window: Count = 10
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
@@ -89,7 +89,7 @@ class _GossipFL(Attachment):
         self._copy = FlatTensors(trainable(loop.model))
         self._codec, self._shared = RandomK(density=strategy.density), shared_stream(ctx)
         flats, density = self._copy.flats, strategy.density
-        self._peers = Peers.measured(ctx, flats, density, strategy.fast, window=strategy.window)
+        self._peers = Peers.measured(ctx, flats, density, strategy.fast_fraction, window=strategy.window)
         self._step = 0
 
     def before_step(self) -> None:

@@ -54,8 +54,8 @@ class KaldiNGSGD(ModelAveraging):
     `geartrain.NaturalGradient(optimizer, model)`, for a loop of one's own with this or any other method.
 
     Example:
-        >>> str(KaldiNGSGD(seconds=90))
-        'kaldi_ng_sgd:seconds=90'
+        >>> str(KaldiNGSGD(period_seconds=90))
+        'kaldi_ng_sgd:period_seconds=90'
     """
 
     name = "kaldi_ng_sgd"
@@ -63,15 +63,15 @@ class KaldiNGSGD(ModelAveraging):
     plain_alone = False
 
     period: Count = 20
-    seconds: Positive | None = None
-    natural: bool = True
+    period_seconds: Positive | None = None
+    natural_gradient: bool = True
     rank_in: Count = 20
     rank_out: Count = 80
     alpha: float = 4.0
     max_change: Positive | None = 0.075
 
     def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        if self.seconds is not None and ctx.meta:
+        if self.period_seconds is not None and ctx.meta:
             raise StrategyError(
                 f"{self} measures how fast workers are and tells them in numbers; shapes alone have none.\n"
                 "  use period, or a task with data (--task) in place of a workload"
@@ -81,7 +81,7 @@ class KaldiNGSGD(ModelAveraging):
     def equivalences(self) -> tuple[Equivalence, ...]:
         plain = KaldiNGSGD(period=4, alpha=1e9, max_change=None)
         return (
-            Equivalence(KaldiNGSGD(period=4, natural=False), "equals", LocalSGD()),
+            Equivalence(KaldiNGSGD(period=4, natural_gradient=False), "equals", LocalSGD()),
             Equivalence(plain, "close", LocalSGD(), linear=True, tolerance=1e-5),
         )
 
@@ -90,11 +90,11 @@ class KaldiNGSGD(ModelAveraging):
         return Merge(passes=6, kernels=2 + num_tensors, copies=int(num_workers > 1))
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        if self.seconds is None:
+        if self.period_seconds is None:
             return super().cost(workload, place, batch, model)
         compute = cost_terms.slowest(workload, place, batch, model, buckets=False)
-        period = max(1, round(self.seconds / (compute.gradient + compute.update)))
-        return replace(self, period=period, seconds=None).cost(workload, place, batch, model)
+        period = max(1, round(self.period_seconds / (compute.gradient + compute.update)))
+        return replace(self, period=period, period_seconds=None).cost(workload, place, batch, model)
 
 
 class _KaldiNGSGD(Averaging):
@@ -102,9 +102,9 @@ class _KaldiNGSGD(Averaging):
 
     def __init__(self, strategy: KaldiNGSGD, ctx: Context, loop: Loop) -> None:
         super().__init__(ctx, loop, Every(period=strategy.period))
-        self._pace = Pace(ctx, self._average.members, strategy.period, strategy.seconds)
+        self._pace = Pace(ctx, self._average.members, strategy.period, strategy.period_seconds)
         self._natural: NaturalLayers | None = None
-        if strategy.natural:
+        if strategy.natural_gradient:
             s = strategy
             settings = Settings(rank_in=s.rank_in, rank_out=s.rank_out, alpha=s.alpha, max_change=s.max_change)
             self._natural = NaturalLayers(loop.model, loop.optimizer, settings)

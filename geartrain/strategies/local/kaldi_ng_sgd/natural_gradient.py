@@ -251,7 +251,7 @@ class NaturalLayers:
                 self.close()
                 raise StrategyError(
                     "the gradients of this model are natural already.\n"
-                    "  leave out NaturalGradient, or give the strategy natural=false"
+                    "  leave out NaturalGradient, or give the strategy natural_gradient=false"
                 )
             self._layers.append(_Affine(module, settings, partial(_group, optimizer, index)))
 

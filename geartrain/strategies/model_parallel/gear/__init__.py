@@ -93,8 +93,8 @@ class Gear(Strategy):
     counts the steps of its own gear.
 
     Example:
-        >>> str(Gear(cuts="hidden", speeds="1-4", replay=1))
-        'gear:cuts=hidden,speeds=1-4,replay=1'
+        >>> str(Gear(split_points="hidden", speeds="1-4", replay=1))
+        'gear:split_points=hidden,speeds=1-4,replay=1'
     """
 
     name = "gear"
@@ -104,14 +104,14 @@ class Gear(Strategy):
     no_loop = "it cuts the model into parts that step at speeds of their own; a loop steps with all of it"
 
     gears: Annotated[int, Range(2, 1024)] = 2
-    cuts: str = "even"
+    split_points: str = "even"
     speeds: str | None = None
     workers: str = "even"
     mode: Literal["meshed", "free"] = "meshed"
     replay: int = 0
     stash: bool = True
-    staleness: int = 4
-    capacity: Count | None = None
+    max_staleness: int = 4
+    max_in_flight: Count | None = None
     max_scale: Count = 1
 
     def __post_init__(self) -> None:
@@ -126,7 +126,7 @@ class Gear(Strategy):
     def _settings(self) -> ratios.Settings:
         speeds = self.speeds or "-".join(["1"] * self.gears)
         return ratios.Settings(
-            gears=self.gears, cuts=self.cuts, speeds=speeds, workers=self.workers, replay=self.replay
+            gears=self.gears, cuts=self.split_points, speeds=speeds, workers=self.workers, replay=self.replay
         )
 
     def roles(self, num_workers: int) -> Roles:
@@ -156,7 +156,9 @@ class Gear(Strategy):
             return MeshedWorker(ctx, task, machine)
         if ctx.meta:
             raise StrategyError("mode=free depends on when messages arrive, so it cannot be simulated for timing only")
-        freedom = Freedom(staleness=self.staleness, capacity=self.capacity or 2 * plan.beats, replay=plan.replay)
+        freedom = Freedom(
+            staleness=self.max_staleness, capacity=self.max_in_flight or 2 * plan.beats, replay=plan.replay
+        )
         return (FreeBottom if ctx.rank == 0 else FreeTop)(ctx, task, machine, freedom)
 
     def _check_parts(self, parts: Sequence[Part], name: str) -> None:
@@ -169,7 +171,7 @@ class Gear(Strategy):
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
             Equivalence(Gear(speeds="1-1", stash=False), "equals", Gear(), num_workers=2),
-            Equivalence(Gear(mode="free", staleness=0, capacity=1), "equals", Gear(), num_workers=2),
+            Equivalence(Gear(mode="free", max_staleness=0, max_in_flight=1), "equals", Gear(), num_workers=2),
         )
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
@@ -182,7 +184,7 @@ class Gear(Strategy):
         if self._settings.measured:
             notes.append(f"chosen by these times: {describe(plan, workload.parts)}; a run measures its own")
         free = self.mode == "free" and place.num_workers == 2
-        return parts.cost(plan, stash=self.stash, free=self.capacity or 2 * plan.beats if free else 0, notes=notes)
+        return parts.cost(plan, stash=self.stash, free=self.max_in_flight or 2 * plan.beats if free else 0, notes=notes)
 
 
 def describe(plan: ratios.Plan, parts: Sequence[Part]) -> str:

@@ -104,8 +104,9 @@ def check(settings: Settings) -> None:
     names = _names(settings)
     if names is not None and len(names) != gears - 1:
         raise StrategyError(
-            f"gear: cuts={settings.cuts!r} gives {len(names) + 1} gears and gears={gears}; name the first part of each "
-            "gear but the bottom one, like cuts=hidden or cuts=body+head, or give even or measured"
+            f"gear: split_points={settings.cuts!r} gives {len(names) + 1} gears and gears={gears}; "
+            f"name the first part of each "
+            "gear but the bottom one, like split_points=hidden or split_points=body+head, or give even or measured"
         )
     if settings.speeds == MEASURED and settings.replay:
         raise StrategyError("gear: speeds=measured chooses the replay, too; leave replay out, or give the speeds")
@@ -191,7 +192,7 @@ def _numbers(key: str, text: str, count: int) -> list[int]:
     if len(pieces) != count or not all(piece.isdecimal() for piece in pieces):
         also = MEASURED if key == "speeds" else f"{EVEN} or {MEASURED}"
         raise StrategyError(
-            f"gear: {key}={text!r} does not fit; give a whole number for each of the {count} gears, bottom first, "
+            f"gear: {key}={text!r} does not fit; give an integer for each of the {count} gears, bottom first, "
             f"like {'-'.join(['1'] * (count - 1) + ['4'])}, or {also}"
         )
     return [int(piece) for piece in pieces]
@@ -210,7 +211,7 @@ def _cuts(settings: Settings, parts: Sequence[Part]) -> Iterator[tuple[range, ..
         inner = tuple(first.get(name, 0) for name in names)
         if list(inner) != sorted({*inner} - {0}):
             raise StrategyError(
-                f"gear: cuts={settings.cuts!r} must name, in order, parts at which the model can be cut: "
+                f"gear: split_points={settings.cuts!r} must name, in order, parts at which the model can be cut: "
                 f"{', '.join(list(first)[1:])}"
             )
         yield _ranges((0, *inner, count))

@@ -88,8 +88,8 @@ class SPP(Strategy):
     samples.
 
     Example:
-        >>> str(SPP(stages=2, schedule="1f1b"))
-        'spp:stages=2,schedule=1f1b'
+        >>> str(SPP(pp=2, schedule="1f1b"))
+        'spp:pp=2,schedule=1f1b'
     """
 
     name = "spp"
@@ -98,54 +98,57 @@ class SPP(Strategy):
     needs = Needs(ordered_model=True, modules=True)
     no_loop = "each worker holds a part of the model; a loop calls all of it"
     searched = {
-        "stages": ("2", "4", "8"),
-        "micro_batches": ("4", "8", "16", "32"),
+        "pp": ("2", "4", "8"),
+        "num_microbatches": ("4", "8", "16", "32"),
         "schedule": ("list", "1f1b", "gpipe"),
     }
 
-    stages: Count | None = None
-    micro_batches: Count = 4
+    pp: Count | None = None
+    num_microbatches: Count = 4
     schedule: Schedule = "list"
-    chunks: Count = 1
+    virtual_stages: Count = 1
     replicate: bool = True
-    idle: bool = True
-    ordering: Ordering = "min_cut"
+    allow_idle: bool = True
+    device_order: Ordering = "min_cut"
     plan: str | None = None
     order: str | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if (self.chunks > 1) != (self.schedule == "interleaved"):
+        if (self.virtual_stages > 1) != (self.schedule == "interleaved"):
             raise StrategyError(
-                f"spp: chunks={self.chunks} with schedule={self.schedule}: an interleaved schedule has 2 or more "
+                f"spp: virtual_stages={self.virtual_stages} with schedule={self.schedule}: "
+                f"an interleaved schedule has 2 or more "
                 "pieces per stage, the others have one"
             )
-        if self.schedule == "interleaved" and self.stages == 1:
-            raise StrategyError("spp: one stage has nothing to interleave; give stages=2 or more, or another schedule")
+        if self.schedule == "interleaved" and self.pp == 1:
+            raise StrategyError("spp: one stage has nothing to interleave; give pp=2 or more, or another schedule")
         if self.order is not None and self.schedule != "list":
             raise StrategyError(f"spp: schedule={self.schedule} is an order of its own; leave out order={self.order}")
         if self.order is not None:
-            self._check_order(len(from_words(self.order, self.micro_batches).rows))
+            self._check_order(len(from_words(self.order, self.num_microbatches).rows))
         if self.plan is not None:
             self._check_plan(parse_plan(self.plan))
 
     def _check_plan(self, plan: Plan) -> None:
         stages, chunks = len(plan.stages), len(plan.stages[0].parts)
-        if self.stages not in (None, stages) or chunks != self.chunks:
-            raise StrategyError(f"spp: plan={plan} has {stages} stage(s) of {chunks} piece(s), unlike stages or chunks")
+        if self.pp not in (None, stages) or chunks != self.virtual_stages:
+            raise StrategyError(
+                f"spp: plan={plan} has {stages} stage(s) of {chunks} piece(s), unlike pp or virtual_stages"
+            )
         if not self.replicate and any(len(stage.ranks) > 1 for stage in plan.stages):
             raise StrategyError(f"spp: plan={plan} has replicas, and replicate=false excludes them")
 
     def _check_order(self, ordered: int) -> None:
-        planned = self.stages if self.plan is None else len(parse_plan(self.plan).stages)
+        planned = self.pp if self.plan is None else len(parse_plan(self.plan).stages)
         if planned not in (None, ordered):
             raise StrategyError(
                 f"spp: order={self.order} is of {ordered} stage(s), and there are {planned}; give as many orders"
             )
 
     def roles(self, num_workers: int) -> Roles:
-        if self.stages is not None and self.stages > num_workers:
-            raise StrategyError(f"{self.stages} stages need as many workers, not {num_workers}; give fewer stages")
+        if self.pp is not None and self.pp > num_workers:
+            raise StrategyError(f"{self.pp} stages need as many workers, not {num_workers}; give fewer stages")
         if self.schedule == "interleaved" and num_workers == 1:
             raise StrategyError("an interleaved pipeline needs 2 workers or more; with one use another schedule")
         return Roles()
@@ -169,33 +172,39 @@ class SPP(Strategy):
                 "output of the part before it.\n"
                 "  use a --task whose cuts() names submodules that, in order, make up the model"
             )
-        if batch < self.micro_batches:
+        if batch < self.num_microbatches:
             raise StrategyError(
-                f"a batch of {batch} cannot be cut into {self.micro_batches} micro-batches; give fewer, or more samples"
+                f"a batch of {batch} cannot be cut into {self.num_microbatches} micro-batches; give fewer, "
+                f"or more samples"
             )
-        return PipelinePrices(chain(workload), place, batch, self.micro_batches, model)
+        return PipelinePrices(chain(workload), place, batch, self.num_microbatches, model)
 
     def _check_shares(self, plan: Plan, batch: int) -> None:
-        most, least = max(len(stage.ranks) for stage in plan.stages), batch // self.micro_batches
+        most, least = max(len(stage.ranks) for stage in plan.stages), batch // self.num_microbatches
         if most > least:
             raise StrategyError(
                 f"spp: plan={plan} divides a micro-batch among {most} workers, and the smallest of "
-                f"{self.micro_batches} in a batch of {batch} has {least} sample(s); give fewer micro_batches or workers"
+                f"{self.num_microbatches} in a batch of {batch} has {least} sample(s); "
+                f"give fewer num_microbatches or workers"
             )
 
     def _search(self, prices: PipelinePrices) -> Plan:
         """SPP: the plan that its own order of blocks takes least time for."""
         devices, parts = prices.num_devices, prices.num_parts
         order: Sequence[int] = range(devices)
-        if self.ordering == "min_cut":
+        if self.device_order == "min_cut":
             order = min_cut_order(_rates(prices.place))
-        given = self.stages if self.order is None else len(self.order.split("/"))
-        counts = [given] if given else range(1 + (self.chunks > 1), min(devices, parts // self.chunks) + 1)
+        given = self.pp if self.order is None else len(self.order.split("/"))
+        counts = (
+            [given] if given else range(1 + (self.virtual_stages > 1), min(devices, parts // self.virtual_stages) + 1)
+        )
         plans, reasons = list[tuple[float, Plan]](), list[str]()
         for count in counts:
             try:
-                plan, _ = partition(prices, order, count, self.micro_batches, replicate=self.replicate, idle=self.idle)
-                plan = self._interleaved(plan, prices) if self.chunks > 1 else plan
+                plan, _ = partition(
+                    prices, order, count, self.num_microbatches, replicate=self.replicate, idle=self.allow_idle
+                )
+                plan = self._interleaved(plan, prices) if self.virtual_stages > 1 else plan
                 timeline = self._timeline(count, prices.times(plan))
                 plans.append((cost.seconds(prices, plan, timeline), plan))
             except StrategyError as reason:  # of this number of stages; another one may do
@@ -208,23 +217,23 @@ class SPP(Strategy):
         """The same workers, with several pieces per stage of about as much work."""
         stages = len(plan.stages)
         work = [sum(prices.work(range(part, part + 1), plan.stages[0].ranks)) for part in range(prices.num_parts)]
-        sizes = even_pieces(work, stages * self.chunks)
+        sizes = even_pieces(work, stages * self.virtual_stages)
         return Plan(tuple(Stage(parts=sizes[n::stages], ranks=stage.ranks) for n, stage in enumerate(plan.stages)))
 
     def _timeline(self, stages: int, times: Times) -> Timeline:
         table = self._table(stages)
-        return list_order(times, self.micro_batches) if table is None else replay(table, times)
+        return list_order(times, self.num_microbatches) if table is None else replay(table, times)
 
     def _table(self, stages: int) -> ScheduleTable | None:
         """The order of blocks; None where list ordering has to find it."""
         match self.schedule:
             case "gpipe":
-                return gpipe(stages, self.micro_batches)
+                return gpipe(stages, self.num_microbatches)
             case "1f1b":
-                return one_f_one_b(stages, self.micro_batches)
+                return one_f_one_b(stages, self.num_microbatches)
             case "interleaved":
-                return interleaved(stages, self.chunks, self.micro_batches)
-        return None if self.order is None else from_words(self.order, self.micro_batches)
+                return interleaved(stages, self.virtual_stages, self.num_microbatches)
+        return None if self.order is None else from_words(self.order, self.num_microbatches)
 
     def _plan_for(self, parts: int, num_workers: int) -> Plan:
         assert self.plan is not None, "it was planned"
@@ -247,12 +256,12 @@ class SPP(Strategy):
         return PipelineWorker(ctx, task, lambda parts: self._plan_for(parts, ctx.num_workers), table)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        whole = SPP(stages=1, micro_batches=1, idle=False)
+        whole = SPP(pp=1, num_microbatches=1, allow_idle=False)
         return (
             Equivalence(whole, "equals", Synchronous(bucket_size=None, overlap=False)),
             Equivalence(whole, "equals", Single(), num_workers=1),
             Equivalence(SPP(), "close", Single(), num_workers=1, linear=True, tolerance=1e-5),
-            Equivalence(SPP(stages=2), "close", Synchronous(), num_workers=2, linear=True, tolerance=1e-5),
+            Equivalence(SPP(pp=2), "close", Synchronous(), num_workers=2, linear=True, tolerance=1e-5),
         )
 
     def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:

@@ -120,9 +120,9 @@ class SwitchML(Strategy):
 
     payload: Annotated[Size, Range(4, _LARGEST)] | None = None
     slots: Count = 128
-    factor: Positive | None = None
+    scale: Positive | None = None
     timeout: Positive = 0.01
-    loss: Annotated[float, Range(0, 0.5)] = 0.0
+    packet_loss: Annotated[float, Range(0, 0.5)] = 0.0
     burst: Count = 16
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
@@ -154,9 +154,9 @@ class SwitchML(Strategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(SwitchML(factor=2.0**20), "close", Synchronous(), tolerance=1e-3),
+            Equivalence(SwitchML(scale=2.0**20), "close", Synchronous(), tolerance=1e-3),
             Equivalence(SwitchML(), "close", Synchronous(), tolerance=1e-3),
-            Equivalence(SwitchML(loss=0.05, slots=4), "close", Synchronous(), tolerance=1e-3),
+            Equivalence(SwitchML(packet_loss=0.05, slots=4), "close", Synchronous(), tolerance=1e-3),
         )
 
     @property
@@ -165,9 +165,9 @@ class SwitchML(Strategy):
         return Settings(
             slots=self.slots,
             width=(self.payload or PAPER_PAYLOAD) // 4,
-            factor=self.factor,
+            factor=self.scale,
             timeout=self.timeout,
-            loss=self.loss,
+            loss=self.packet_loss,
             burst=self.burst,
         )
 
@@ -201,17 +201,17 @@ class SwitchML(Strategy):
     def _notes(self, place: Placement) -> tuple[str, ...]:
         payload, mtu = self.settings.width * 4, _mtu(place)
         pools = 2 * self.slots * (payload + place.num_workers / 8)
-        notes = [f"the switch keeps {pools:.0f} bytes of pools and bits; integers are made before and after the wire"]
+        notes = [f"the switch keeps {pools:.0f} bytes of pools and bits; integers are made before and after the link"]
         if mtu is not None:
-            notes.append(f"packets carry {payload} bytes of integers; the mtu of the wires is {mtu} bytes")
-        if self.loss:
+            notes.append(f"packets carry {payload} bytes of integers; the mtu of the links is {mtu} bytes")
+        if self.packet_loss:
             notes.append("without packets that are lost and sent again")
         return tuple(notes)
 
     def _packets(self, numel: int) -> tuple[int, int]:
         """Packets of a bucket with integers in them, and without."""
         chunks = -(-numel // self.settings.width)
-        return chunks, extra_packets(chunks, self.slots, ahead=self.factor is None)
+        return chunks, extra_packets(chunks, self.slots, ahead=self.scale is None)
 
     def _traffic(self, numel: int, num_workers: int) -> Traffic:
         if num_workers == 1:
@@ -242,7 +242,7 @@ class SwitchML(Strategy):
             packet=settings.packet_size,
             slots=self.slots,
             burst=self.burst,
-            ahead=self.factor is None,
+            ahead=self.scale is None,
         )
 
     def _codec(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
@@ -256,7 +256,7 @@ class SwitchML(Strategy):
 def _mtu(place: Placement) -> int | None:
     """Bytes that a wire to the switch takes in a packet; None where no switch is known."""
     topology = place.cluster.topology
-    return None if isinstance(topology, Matrix) else topology.wire.mtu or _USUAL_MTU
+    return None if isinstance(topology, Matrix) else topology.link.mtu or _USUAL_MTU
 
 
 class Aggregation(FunctionSum):

@@ -131,7 +131,7 @@ from geartrain.models.tasks import get_task
 context, task = geartrain.init(), get_task("digits")
 context.device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 found = []
-for name in ("fsdp", "fsdp:offload=true"):
+for name in ("fsdp", "fsdp:cpu_offload=true"):
     worker = parse(name).bind(context, task)
     batches = task.batches(context.rank, context.num_workers, 16, 0)
     losses = [worker.step(batches).loss for _ in range(2)]

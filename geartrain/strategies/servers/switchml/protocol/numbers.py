@@ -132,7 +132,7 @@ class FixedFactor(Numbers):
         if (exponents == TOO_LARGE).any():
             raise RunError(
                 f"a worker has a gradient above {self._most:.3g}, which the factor {self._factor:g} cannot carry: the "
-                "sum could overflow.\n  take a smaller factor, or factor=none for block floating point"
+                "sum could overflow.\n  take a smaller scale, or scale=none for block floating point"
             )
         restored: Chunks = (sums / np.float64(self._factor)).astype(self._dtype)
         bad = exponents == NOT_FINITE
