@@ -18,7 +18,7 @@ from geartrain.analysis.predict.change import changed
 from geartrain.analysis.predict.closed import predict
 from geartrain.analysis.predict.question import Question
 from geartrain.analysis.sweep.axis import parse_vary
-from geartrain.analysis.sweep.run import sweep
+from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.models import get_workload
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
@@ -73,7 +73,7 @@ def two_hundred() -> None:
         for strategy in SWEPT
     ]
     axes = [parse_vary("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_vary("ranks=2..1024")]
-    found = sweep(base, axes)
+    found = run_sweep(base, axes)
     assert len(found.points) == POINTS, len(found.points)
 
 

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from importlib import resources
 from pathlib import Path
 
 from geartrain.analysis.planner import lemmas
-from geartrain.analysis.report.charts.plot import HEIGHT, Axis, Series, axis_of, line_plot
-from geartrain.analysis.report.charts.svg import WIDTH, element, figure, label, line, mark
+from geartrain.analysis.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
+from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.studies import convolution_choice, interconnects, llm_scaling, measured_devices, servers
 from geartrain.analysis.studies.sharded import SIZES, Layout, Machines, sharded_step
 from geartrain.analysis.validation.published import Figure, load_figures
@@ -23,7 +22,6 @@ from geartrain.analysis.validation.quantities import bus_bandwidth
 ROOT = Path(__file__).parents[1]
 OUT = ROOT / "docs" / "images" / "studies"
 RANKS = [8 << n for n in range(9)]
-ROW = 18
 
 Points = list[tuple[float, float]]
 Lines = list[tuple[str, Points]]
@@ -36,7 +34,7 @@ def published(paper: str, function: str) -> Iterator[Figure]:
             yield one
 
 
-def drawn(title: str, lines: Lines, x: Axis, y: str, *, read: Sequence[int] = (), log: bool | None = None) -> str:
+def drawn(title: str, lines: Lines, x: ChartAxis, y: str, *, read: Sequence[int] = (), log: bool | None = None) -> str:
     """A plot with its title and its legend as an SVG of its own.
 
     Args:
@@ -46,37 +44,16 @@ def drawn(title: str, lines: Lines, x: Axis, y: str, *, read: Sequence[int] = ()
         log: of the upward axis; None: where values are far apart.
     """
     series = [
-        Series(name=name, points=points, colour=index, shape=index, dash=1 if index in read else 0)
+        LineSeries(name=name, points=points, color=index, dash=1 if index in read else 0)
         for index, (name, points) in enumerate(lines)
     ]
-    up = axis_of([value for _, points in lines for _, value in points], y, "number")
+    up = auto_axis([value for _, points in lines for _, value in points], y, "number")
     up = up if log is None else replace(up, log=log)
-    plot = line_plot(series, x, up, title).partition("<script")[0]
-    height = 26 + HEIGHT + ROW * len(series) + 10
-    style = resources.files("geartrain.analysis.report").joinpath("style.css").read_text(encoding="utf-8")
-    parts = [
-        element("style", style.partition("@media screen")[0] + _rules(style)),
-        element("rect", width=float(WIDTH), height=float(height), style="fill: var(--paper)"),
-        label(4, 17, title, style="font-weight: 600; fill: var(--ink)"),
-        plot.replace("<svg ", f'<svg x="0" y="26" width="{WIDTH}" height="{HEIGHT}" ', 1),
-    ]
-    for index, one in enumerate(series):
-        at = 26.0 + HEIGHT + ROW * (index + 0.5)
-        parts.append(line([(10, at), (40, at)], one.cls))
-        parts.append(mark(one.shape, 25, at, f"mark s{one.colour}"))
-        parts.append(label(50, at + 4, one.name))
-    size = {"width_": 1.15 * WIDTH, "height_": 1.15 * height}  # where a page does not say
-    return figure(height, "".join(parts), title, xmlns="http://www.w3.org/2000/svg", **size) + "\n"
+    return render_svg(line_chart(series, x, up, title)) + "\n"
 
 
-def _rules(style: str) -> str:
-    """Of the report's style sheet what concerns lines and words of figures."""
-    wanted = ("svg text", ".grid", ".line", ".mark", ".s0", ".s4", ".d1", "svg {")
-    return "\n".join(rule for rule in style.splitlines() if rule.startswith(wanted))
-
-
-def devices(counts: Sequence[int]) -> Axis:
-    return Axis(title="devices", log=True, zero=False, marks=counts)
+def devices(counts: Sequence[int]) -> ChartAxis:
+    return ChartAxis(title="devices", log=True, zero=False, ticks=counts)
 
 
 # hw-scaling
@@ -142,7 +119,7 @@ def all_reduces() -> str:
         found = [(one.args["size"] / 2**20, bus_bandwidth(**one.args) / 1e9) for one in mine]
         lines.append((f"{nodes} nodes, predicted", found))
         lines.append((f"{nodes} nodes, read", [(one.args["size"] / 2**20, one.published / 1e9) for one in mine]))
-    across = Axis(title="size (MiB)", log=True, zero=False, marks=(1, 16, 64, 256, 1024))
+    across = ChartAxis(title="size (MiB)", log=True, zero=False, ticks=(1, 16, 64, 256, 1024))
     return drawn("All-reduce on nodes of 8 H100", lines, across, "bus bandwidth (GB/s)", read=[1, 3, 5])
 
 
@@ -197,7 +174,7 @@ def lemma_2() -> str:
     return drawn(
         "Lemma 2: a round of 1 s of computing, 10 Gbit/s",
         lines,
-        Axis(title="servers", zero=False, marks=range(1, 9)),
+        ChartAxis(title="servers", zero=False, ticks=range(1, 9)),
         "seconds",
         read=[1, 3],
     )
@@ -213,7 +190,9 @@ def convolution_batches() -> str:
         ("algorithms chosen within the memory left", [(batch, batch / best.seconds) for batch, best in found]),
         ("no workspaces", [(batch, batch / seconds) for batch, seconds in plain]),
     ]
-    return drawn("VGG-16, convolutions forward, 12 GiB", lines, Axis(title="batch"), "samples per second", read=[1])
+    return drawn(
+        "VGG-16, convolutions forward, 12 GiB", lines, ChartAxis(title="batch"), "samples per second", read=[1]
+    )
 
 
 # universal-perf
@@ -225,7 +204,7 @@ def kernels_alone() -> str:
         figures = [one for one in published("universal-perf", "kernels_error") if one.args["model"] == model]
         lines.append((f"{name}, predicted", [(one.args["samples"], -100 * one.predicted()) for one in figures]))
         lines.append((f"{name}, published", [(one.args["samples"], -100 * one.published) for one in figures]))
-    across = Axis(title="batch", log=True, zero=False, marks=(512, 1024, 2048, 4096))
+    across = ChartAxis(title="batch", log=True, zero=False, ticks=(512, 1024, 2048, 4096))
     title = "What a sum of kernels leaves out of a step, V100"
     return drawn(title, lines, across, "% of the step", read=[1, 3], log=False)
 
@@ -237,7 +216,9 @@ def resnet50() -> str:
         mine = [one for one in figures if one.args["device"] == device]
         lines.append((f"{device}, predicted", [(one.args["batch"], 1e3 * one.predicted()) for one in mine]))
         lines.append((f"{device}, measured", [(one.args["batch"], 1e3 * one.published) for one in mine]))
-    return drawn("ResNet-50, a step", lines, Axis(title="batch", marks=(16, 32, 64)), "milliseconds", read=[1, 3, 5])
+    return drawn(
+        "ResNet-50, a step", lines, ChartAxis(title="batch", ticks=(16, 32, 64)), "milliseconds", read=[1, 3, 5]
+    )
 
 
 FIGURES: dict[str, Callable[[], str]] = {

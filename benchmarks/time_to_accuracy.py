@@ -13,17 +13,16 @@ import argparse
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-from geartrain.analysis.report.charts.svg import Scale, element, label, log_ticks, number
-from geartrain.analysis.report.reading import Run, read_runs
+from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
+from geartrain.analysis.report.rendering import render_svg
+from geartrain.analysis.report.run_loader import SavedRun, read_runs
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import SMOOTHED
 
 HERE = Path(__file__).parent
-Curves = dict[str, list[tuple[float, float]]]
 RATES = ("100 Mbit/s", "1 Gbit/s", "10 Gbit/s")
 CLUSTER = """\
 # Machines of 20 GFLOP/s, what a core reaches on small products.
@@ -66,16 +65,6 @@ STRATEGIES = {  # as on the command line -> family
     "gear": "parts of the model",
 }
 FAMILIES = {str(parse(text)): family for text, family in STRATEGIES.items()}  # as runs call them
-COLOURS = {
-    "in step": "#0072b2",
-    "compressed": "#009e73",
-    "local steps": "#d55e00",
-    "gossip": "#b5548c",
-    "asynchronous": "#7a6f00",
-    "in the network": "#3d9bd1",
-    "parts of the model": "#5a5a5a",
-}
-DASHES = ("", "7 3", "2 3", "9 3 2 3")
 TASKS = {"digits": (600, 64, 0.3), "characters": (200, 32, 2.9)}  # -> steps at most, global batch, loss to reach
 
 
@@ -106,7 +95,7 @@ def cluster(out: Path, rate: str) -> Path:
     return path
 
 
-def smooth(run: Run) -> list[tuple[float, float]]:
+def smooth(run: SavedRun) -> list[tuple[float, float]]:
     """(seconds, loss): the mean of the last steps, which is what `compare` holds against the target."""
     ends = range(SMOOTHED, len(run.curve) + 1)
     return [
@@ -115,28 +104,22 @@ def smooth(run: Run) -> list[tuple[float, float]]:
     ]
 
 
-def picture(runs: Sequence[Run], title: str, target: float, width: float = 800, height: float = 420) -> str:
+def picture(runs: Sequence[SavedRun], title: str, target: float, width: float = 800, height: float = 420) -> str:
     """Loss against virtual time, both logarithmic, down to the target; who got there first is on top of the list."""
     lines = {run.strategy: until(smooth(run), target) for run in runs if len(run.curve) >= SMOOTHED}
-    points = [point for line in lines.values() for point in line]
-    right = width - 265
-    x = Scale(min(time for time, _ in points), max(time for time, _ in points), 56, right, log=True)
-    y = Scale(target, max(loss for _, loss in points), height - 44, 40, log=True)
-    parts = [element("rect", width=width, height=height, fill="#ffffff"), *_frame(x, y, title, target, height, right)]
-    for name, line in lines.items():
-        path = "M" + "L".join(f"{number(x(time))},{number(y(loss))}" for time, loss in line)
-        parts.append(element("path", d=path, **_pen(name)))
-        if line[-1][1] <= target:
-            parts.append(
-                element("circle", cx=number(x(line[-1][0])), cy=number(y(target)), r=3, fill=_pen(name)["stroke"])
-            )
-    order = sorted(lines, key=lambda name: (lines[name][-1][1] > target, lines[name][-1][0]))
-    parts += _list(order, lines, target, right)
-    box = f"0 0 {number(width)} {number(height)}"
-    font = "system-ui, Segoe UI, Roboto, Arial, sans-serif"
-    return element(
-        "svg", "".join(parts), xmlns="http://www.w3.org/2000/svg", viewBox=box, font_family=font, font_size="12"
-    )
+    families = list(dict.fromkeys(FAMILIES.values()))
+    series = []
+    for name in sorted(lines, key=lambda name: (lines[name][-1][1] > target, lines[name][-1][0])):
+        time, loss = lines[name][-1]
+        label = f"{name} ({time:.3g} s)" if loss <= target else f"{name} (not reached)"
+        color = families.index(FAMILIES[name])
+        dash = [other for other in FAMILIES if FAMILIES[other] == FAMILIES[name]].index(name)
+        series.append(LineSeries(name=label, points=lines[name], color=color, dash=dash, markers=False))
+    x = ChartAxis(title="virtual time", quantity="time", log=True)
+    chart = line_chart(series, x, ChartAxis(title=f"loss, down to {target:g}", log=True), title)
+    chart.width, chart.height = width, height
+    chart.config["legend"]["orient"] = "right"
+    return render_svg(chart)
 
 
 def until(points: Sequence[tuple[float, float]], target: float) -> list[tuple[float, float]]:
@@ -147,36 +130,6 @@ def until(points: Sequence[tuple[float, float]], target: float) -> list[tuple[fl
         if loss <= target:
             break
     return found
-
-
-def _pen(name: str) -> dict[str, Any]:
-    family = FAMILIES[name]
-    place = [other for other in FAMILIES if FAMILIES[other] == family].index(name)
-    dash = DASHES[place % len(DASHES)] or None
-    return {"fill": "none", "stroke": COLOURS[family], "stroke_width": 1.8, "stroke_dasharray": dash}
-
-
-def _frame(x: Scale, y: Scale, title: str, target: float, height: float, right: float) -> Iterator[str]:
-    yield label(8, 20, title, font_weight="600", font_size="14", fill="#1b1f24")
-    for tick in log_ticks(x.low, x.high):
-        yield element("path", d=f"M{number(x(tick))},40V{number(height - 44)}", stroke="#e6eaee")
-        yield label(x(tick), height - 28, f"{tick:g} s", text_anchor="middle", fill="#59636e")
-    for tick in log_ticks(y.low, y.high):
-        yield element("path", d=f"M56,{number(y(tick))}H{number(right)}", stroke="#e6eaee")
-        yield label(50, y(tick) + 4, f"{tick:g}", text_anchor="end", fill="#59636e")
-    yield label(right, height - 10, "virtual time", text_anchor="end", fill="#59636e")
-    yield label(8, 36, f"loss, down to {target:g}", fill="#59636e")
-
-
-def _list(order: Sequence[str], lines: Curves, target: float, right: float) -> Iterator[str]:
-    """Seconds to the target and names, the first on top."""
-    for row, name in enumerate(order):
-        at = 52 + 21 * row
-        time, loss = lines[name][-1]
-        told = f"{time:.3g} s" if loss <= target else "-"
-        yield element("path", d=f"M{number(right + 14)},{at - 4}H{number(right + 42)}", **_pen(name))
-        yield label(right + 92, at, told, text_anchor="end", fill="#1b1f24")
-        yield label(right + 98, at, name, fill=_pen(name)["stroke"])
 
 
 def main() -> int:

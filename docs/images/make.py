@@ -30,12 +30,12 @@ FLAGS = (
 )
 TOP = "report"
 FIGURES = {  # picture -> how the title of its figure begins
-    "report-split": "Where a step",
-    "report-scaling": "Step time against workers",
-    "report-loss": "Loss against time",
+    "report-split": "Step time breakdown",
+    "report-scaling": "Step time vs. workers",
+    "report-loss": "Loss vs. time",
     "report-timeline": "Timeline of",
-    "report-ranks": "Where each rank",
-    "report-waits": "Who waited for whom",
+    "report-ranks": "Time breakdown by rank",
+    "report-waits": "Wait time between ranks",
     "report-links": "Bytes per link",
 }
 # Says where the wanted parts are, to the page around it.

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from geartrain.analysis.predict.closed import predict
 from geartrain.analysis.predict.question import Question
 from geartrain.analysis.predict.simulated import simulate
-from geartrain.analysis.sweep.answer import Sweep
-from geartrain.analysis.sweep.axis import SETTING, Axis, Value, check_axis, parse_vary
-from geartrain.analysis.sweep.run import sweep as run_sweep
+from geartrain.analysis.sweep.axis import OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_vary
+from geartrain.analysis.sweep.result import Sweep
+from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.api import given
 from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
 from geartrain.api.progress import GivenProgress, if_wanted
@@ -32,7 +32,7 @@ _KEYS = {"workers": "ranks"}
 
 
 def sweep(
-    vary: str | Mapping[str, str | Iterable[Value]],
+    vary: str | Mapping[str, str | Iterable[AxisValue]],
     *,
     workload: GivenWorkload | None = None,
     task: GivenTask | None = None,
@@ -61,7 +61,7 @@ def sweep(
     Example:
         >>> vary = {"links.bandwidth": ["1Gbit/s", "100Gbit/s"]}
         >>> found = sweep(vary, workload="alexnet", strategies="synchronous,dear")
-        >>> len(found.swept.points)
+        >>> len(found.grid.points)
         2
     """
     with python_words():
@@ -94,7 +94,7 @@ class Prepared:
     """
 
     base: Sequence[Question]
-    axes: Sequence[Axis]
+    axes: Sequence[SweepAxis]
     batch: int | None
     simulated: bool
 
@@ -107,16 +107,16 @@ class Prepared:
         swept = run_sweep(
             self.base,
             self.axes,
-            by=simulate if self.simulated else predict,
-            weak=self.batch is None,
-            told=lambda: progress.done(""),
+            predict_fn=simulate if self.simulated else predict,
+            weak_scaling=self.batch is None,
+            on_point_done=lambda: progress.done(""),
         )
         first = self.base[0]
         return Sweep(
             swept,
-            subject=f"{first.workload.name} on {first.cluster.name}",
-            machine=self._machine(),
-            how="simulated" if self.simulated else "analytical model",
+            title=f"{first.workload.name} on {first.cluster.name}",
+            setup=self._machine(),
+            estimator="simulated" if self.simulated else "analytical model",
         )
 
     def _machine(self) -> str:
@@ -168,7 +168,7 @@ def prepared(
     return Prepared(base=base, axes=axes, batch=batch, simulated=simulated)
 
 
-def _texts(vary: str | Mapping[str, str | Iterable[Value]]) -> list[str]:
+def _texts(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
     """Each thing that varies in the words of `parse_vary`."""
     if isinstance(vary, str):
         return [vary]
@@ -180,11 +180,11 @@ def _texts(vary: str | Mapping[str, str | Iterable[Value]]) -> list[str]:
     ]
 
 
-def _num_points(axes: Sequence[Axis]) -> int:
+def _num_points(axes: Sequence[SweepAxis]) -> int:
     return math.prod(len(axis.values) for axis in axes)
 
 
-def _check_axes(axes: Sequence[Axis], batch: int | None, batch_per_worker: int | None) -> None:
+def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: int | None) -> None:
     """ConfigurationError where things cannot vary together, or the batch both varies and is given."""
     keys = [axis.key for axis in axes]
     if not 1 <= len(axes) <= 2 or len(set(keys)) < len(keys):
@@ -201,10 +201,10 @@ def _check_axes(axes: Sequence[Axis], batch: int | None, batch_per_worker: int |
         raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
 
 
-def _check_setting(axis: Axis, base: Sequence[Question]) -> None:
+def _check_setting(axis: SweepAxis, base: Sequence[Question]) -> None:
     """ConfigurationError where no strategy has a setting that is varied."""
-    name = axis.key.removeprefix(SETTING)
-    if axis.key.startswith(SETTING) and not any(name in written(question.strategy) for question in base):
+    name = axis.key.removeprefix(OPTION_PREFIX)
+    if axis.key.startswith(OPTION_PREFIX) and not any(name in written(question.strategy) for question in base):
         known = sorted({key for question in base for key in written(question.strategy)})
         raise ConfigurationError(
             f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base)} has an option {name!r}\n"

@@ -18,11 +18,11 @@ def found():
 
 
 def test_points_are_predictions(found):
-    assert [dict(point.at) for point in found.swept.points] == [
+    assert [dict(point.coords) for point in found.grid.points] == [
         {"links.bandwidth": rate, "ranks": workers} for rate in (1.25e8, 1.25e9) for workers in (2, 4)
     ]
     alone = gt.Run(**ALEXNET, strategy="dear", workers=4).predict()
-    assert found.swept.points[-1].predictions[0].step_time == alone.step_time
+    assert found.grid.points[-1].predictions[0].step_time == alone.step_time
 
 
 def test_it_shows_who_wins_and_what_cannot_be(found):

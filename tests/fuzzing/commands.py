@@ -19,7 +19,7 @@ from pathlib import Path
 from geartrain.cli import main
 from geartrain.common.resource_limits import MOST_RANKS
 from geartrain.perf.compute.profile import SHIPPED
-from tests.analysis.report.folders import record_of, write_run
+from tests.analysis.report.run_folders import make_record, write_run
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]
@@ -212,7 +212,7 @@ def _run_files():
     import tempfile
 
     with tempfile.TemporaryDirectory() as folder:
-        write_run(Path(folder), record_of(3, server=True, lanes=True))
+        write_run(Path(folder), make_record(3, server=True, lanes=True))
         return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
 
 

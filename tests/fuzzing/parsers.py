@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from geartrain.analysis.report.reading import read_runs, read_trace
+from geartrain.analysis.report.run_loader import read_runs, read_trace
 from geartrain.analysis.validation.published import load_figures
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster, parse_cluster

@@ -15,7 +15,7 @@ from geartrain.analysis.compare.table import comparison_parts, remarks
 from geartrain.analysis.compare.verdict import verdict
 from geartrain.analysis.report.answer import Answer, Line, Part, as_csv, plain_page
 from geartrain.analysis.report.page import report_html
-from geartrain.analysis.report.reading import read_runs
+from geartrain.analysis.report.run_loader import read_runs
 from geartrain.common.units import format_time
 from geartrain.perf.trace.files import readable
 from geartrain.perf.trace.progress import Progress

@@ -1,1 +1,1 @@
-"""`report.html`: what runs left in their folders as one page that needs nothing else, on a screen, a phone or paper."""
+"""Self-contained HTML reports of saved runs, and the charts and templates that all results share."""

@@ -1,4 +1,4 @@
-"""`Answer`: what a result can do for its reader: print, show itself in a notebook, become a data frame, be written."""
+"""Base class for results that can be printed, displayed in a notebook, converted to a data frame and saved."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 from rich.table import Table
 
-from geartrain.analysis.report.charts.svg import element, text
-from geartrain.analysis.report.document import document
+from geartrain.analysis.report.rendering import render_template
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.flag_names import as_arguments
 from geartrain.common.write import make_folder, write_together
@@ -26,12 +25,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Line:
-    """A sentence beside the tables of a result.
+    """A paragraph of text that is displayed with the tables of a result.
 
     Attributes:
-        text: may have several lines.
-        style: "" for what answers the question, "bold" for headings, "red" for what failed, "yellow" for warnings,
-            "dim" for what explains the table, "code" for programs and files.
+        text: Plain text, possibly with several lines.
+        style: "" for normal text, "bold" for headings, "red" for errors, "yellow" for warnings, "dim" for footnotes, or
+            "code" for commands and file contents.
     """
 
     text: str
@@ -42,36 +41,36 @@ Part = Table | Line
 
 
 class Answer(ABC):
-    """The answer to a question, as a value.
+    """Base class for the results of `compare`, `predict`, `plan`, `sweep` and `simulate`.
 
-    `print(answer)` gives the text that the command line prints. Numbers are in SI units: seconds, bytes, joules.
+    Printing a result gives the same text as the command line. Numbers are in SI units: seconds, bytes and joules.
     """
 
     @abstractmethod
     def parts(self) -> Iterator[Part]:
-        """Tables and sentences, in the order in which they are read."""
+        """Yield the tables and paragraphs of this result in display order."""
 
     @abstractmethod
     def records(self) -> list[dict[str, Any]]:
-        """One dictionary of plain values for each row of the table."""
+        """Return one dictionary of plain values for each table row."""
 
     @abstractmethod
     def files(self) -> Mapping[str, bytes]:
-        """Name -> content of what `save` writes."""
+        """Return the contents of the files that `save` writes, by file name."""
 
     @abstractmethod
     def page(self) -> str:
-        """A whole HTML document that needs no network."""
+        """Return this result as a self-contained HTML document."""
 
     def __repr__(self) -> str:
         return as_text(self.parts())
 
     def _repr_html_(self) -> str:
-        """What Jupyter shows."""
+        """Return the HTML fragment that Jupyter displays."""
         return as_html(self.parts())
 
     def to_pandas(self) -> pandas.DataFrame:
-        """The records as a data frame; ConfigurationError where pandas is not installed."""
+        """Return `records()` as a data frame. Raises `ConfigurationError` if pandas is not installed."""
         try:
             import pandas
         except ImportError as error:
@@ -82,10 +81,13 @@ class Answer(ABC):
         return pandas.DataFrame.from_records(self.records())
 
     def save(self, folder: str | Path) -> Path:
-        """Write all numbers as JSON and CSV, and what else there is; returns the folder.
+        """Write this result as JSON and CSV, along with any other files it has, and return the folder.
 
         Args:
-            folder: made if there is none; TaskError or OutputError where it cannot be written to.
+            folder: Output folder. Created if it does not exist.
+
+        Raises:
+            TaskError, OutputError: If the folder cannot be created or written to.
         """
         path = Path(folder)
         make_folder(path)
@@ -93,7 +95,7 @@ class Answer(ABC):
         return path
 
     def report(self, file: str | Path = "report.html") -> Path:
-        """Write one HTML page to read, print or send; returns where it stands."""
+        """Write this result as an HTML page and return its path. Raises `TaskError` if `file` is a folder."""
         path = Path(file)
         if path.is_dir():
             raise TaskError(f"report({str(file)!r}): this is a folder; give a file, like {str(path / 'report.html')!r}")
@@ -102,7 +104,7 @@ class Answer(ABC):
 
 
 def print_parts(console: Console, parts: Iterable[Part]) -> None:
-    """Print tables in their own width, and sentences that no terminal cuts."""
+    """Print tables and paragraphs without truncating them to the terminal width."""
     for part in parts:
         if isinstance(part, Table):
             print_whole(console, part)
@@ -117,38 +119,29 @@ def print_parts(console: Console, parts: Iterable[Part]) -> None:
 
 
 def as_text(parts: Iterable[Part]) -> str:
-    """What `print_parts` prints, without colours."""
+    """Render tables and paragraphs as plain text."""
     file = io.StringIO()
-    print_parts(Console(file=file, width=120, color_system=None, highlight=False), map(_for_python, parts))
+    print_parts(Console(file=file, width=120, color_system=None, highlight=False), map(_with_python_names, parts))
     return file.getvalue().rstrip("\n")
 
 
-def _for_python(part: Part) -> Part:
-    """Sentences speak of arguments, not of flags; commands stay as they are."""
+def _with_python_names(part: Part) -> Part:
+    """Replace command-line flags with Python argument names, except in tables and code."""
     return part if isinstance(part, Table) or part.style == "code" else replace(part, text=as_arguments(part.text))
 
 
 def as_html(parts: Iterable[Part]) -> str:
-    """Tables and paragraphs in the colours and fonts of the page around them; what explains the table is folded."""
-    shown, notes = "", ""
-    for part in map(_for_python, parts):
-        if isinstance(part, Table):
-            shown += _table(part)
-        elif part.style == "dim":
-            notes += _line(part)
-        else:
-            shown += _line(part)
-    folded = element("details", element("summary", "Notes, and what the columns mean") + notes) if notes else ""
-    return element("div", shown + folded, cls="geartrain")
+    """Render an HTML fragment that inherits the fonts and colors of its page. Footnotes are collapsed."""
+    return render_template("result", items=[_template_values(part) for part in parts])
 
 
 def plain_page(title: str, parts: Iterable[Part]) -> str:
-    """A document of the parts alone."""
-    return document(title, element("h1", text(title)) + element("section", as_html(parts)))
+    """Render tables and paragraphs as a complete HTML document."""
+    return render_template("result_page", title=title, items=[_template_values(part) for part in parts])
 
 
 def as_csv(records: Iterable[Mapping[str, Any]]) -> bytes:
-    """A line for each record; columns in the order in which they come first."""
+    """Encode records as CSV, with the columns in order of first appearance."""
     rows = list(records)
     file = io.StringIO()
     writer = csv.DictWriter(file, list(dict.fromkeys(key for row in rows for key in row)), lineterminator="\n")
@@ -157,40 +150,16 @@ def as_csv(records: Iterable[Mapping[str, Any]]) -> bytes:
     return file.getvalue().encode()
 
 
-_STYLES = {
-    "": "margin:.5em 0",
-    "bold": "margin:.9em 0 .2em;font-weight:600",
-    "red": "margin:.5em 0;color:#c5342b",
-    "yellow": "margin:.5em 0;color:#a66b00",
-    "dim": "margin:.5em 0;opacity:.7;font-size:.9em",
-}
-
-
-def _line(line: Line) -> str:
-    if line.style == "code":
-        return element("pre", text(line.text), style="margin:.3em 0;white-space:pre;overflow-x:auto")
-    return element("p", text(line.text.strip()), style=f"{_STYLES[line.style]};max-width:100ch;white-space:pre-line")
-
-
-def _table(table: Table) -> str:
-    """A rich table as markup: styles stand in the cells, since notebooks drop style sheets when they are converted."""
-    aligned = [f"text-align:{column.justify};white-space:nowrap;padding:.25em .7em" for column in table.columns]
-    heads = [
-        element("th", text(column.header) or "&nbsp;", style=f"{style};white-space:pre-line;vertical-align:bottom")
-        for column, style in zip(table.columns, aligned, strict=True)
-    ]
-    body = ""
-    for row, cells in zip(table.rows, zip(*(column.cells for column in table.columns), strict=True), strict=True):
-        rule = ";border-bottom:1px solid rgba(128,128,128,.5)" if row.end_section else ""
-        body += element(
-            "tr",
-            "".join(
-                element("td", text(cell) or "&nbsp;", style=style + rule)
-                for cell, style in zip(cells, aligned, strict=True)
-            ),
-        )
-    caption = element("caption", text(table.title), style="text-align:left;font-weight:600;padding:.3em .7em")
-    inside = (caption if table.title else "") + element("thead", element("tr", "".join(heads))) + element("tbody", body)
-    return element(
-        "div", element("table", inside, style="border-collapse:collapse;width:auto"), style="overflow-x:auto"
-    )
+def _template_values(part: Part) -> dict[str, Any]:
+    """Convert a table or paragraph to plain values for the result template."""
+    part = _with_python_names(part)
+    if not isinstance(part, Table):
+        return {"style": part.style, "text": part.text}
+    rows = zip(*(map(str, column.cells) for column in part.columns), strict=True)
+    return {
+        "style": "table",
+        "title": str(part.title or ""),
+        "headers": [str(column.header) for column in part.columns],
+        "alignments": [column.justify for column in part.columns],
+        "rows": [(cells, row.end_section) for cells, row in zip(rows, part.rows, strict=True)],
+    }

@@ -1,264 +1,154 @@
-"""The figures of the report: which data goes into which drawing, and one sentence on how to read it."""
+"""Figures that compare runs: step time breakdown, scaling and loss curves."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 
-from geartrain.analysis.report.charts.bars import (
-    MOST_SQUARES,
-    Bar,
-    kinds_key,
-    link_bars,
-    note_on_links,
-    split_bars,
-    wait_matrix,
-)
-from geartrain.analysis.report.charts.drawing import draw
-from geartrain.analysis.report.charts.plot import Axis, Series, axis_of, key, line_plot
-from geartrain.analysis.report.charts.svg import element, text
-from geartrain.analysis.report.reading import Object, Point, Run, read_trace
-from geartrain.analysis.report.timeline import rank_names, shown_ranks, timeline
-from geartrain.analysis.report.words import Facet, workers_text
+from geartrain.analysis.report.charts import ChartAxis, LineSeries, TimeBar, auto_axis, line_chart, stacked_time_chart
+from geartrain.analysis.report.run_loader import LossPoint, SavedRun
+from geartrain.analysis.report.summary import RunGroup, format_workers
+from geartrain.analysis.report.views import FigureView
 
-MOST_POINTS = 240
-"""Points of a loss curve; of a longer one, means over equal numbers of steps."""
+MAX_CURVE_POINTS = 240
+"""Maximum number of points in a plotted curve. Longer curves are downsampled."""
 
 
 @dataclass(frozen=True)
-class Looks:
-    """The same colour and shape for a strategy, and the same dashes for a number of workers, in all figures."""
+class LineStyles:
+    """Gives each strategy the same color, and each worker count the same dash pattern, in all figures."""
 
     strategies: Sequence[str]
-    workers: Sequence[int]
+    worker_counts: Sequence[int]
 
     @classmethod
-    def of(cls, runs: Sequence[Run]) -> Looks:
+    def from_runs(cls, runs: Sequence[SavedRun]) -> LineStyles:
         return cls(list(dict.fromkeys(run.strategy for run in runs)), sorted({run.workers for run in runs}))
 
-    def key(self, runs: Sequence[Run]) -> str:
-        """The legend: a line for each strategy and, where there are several, one for each number of workers."""
-        here = [name for name in self.strategies if any(run.strategy == name for run in runs)]
-        lines = [
-            Series(name=name, points=(), colour=self.strategies.index(name), shape=self.strategies.index(name))
-            for name in here
-        ]
-        counts = [count for count in self.workers if any(run.workers == count for run in runs)]
-        return key(lines, dashes=[(workers_text(n), self.workers.index(n)) for n in counts] if len(counts) > 1 else [])
-
-    def series(self, run: Run, points: Sequence[tuple[float, float]]) -> Series:
-        """The line of one run."""
-        index = self.strategies.index(run.strategy)
-        name = run.strategy if len(self.workers) == 1 else f"{run.strategy}, {workers_text(run.workers)}"
-        dash = self.workers.index(run.workers)
-        return Series(name=name, points=points, colour=index, shape=index, dash=dash)
-
-
-def card(title: str, body: str, how: str, width: str | None = None) -> str:
-    """A figure with its title above and how to read it below; `width`: None for one column, "double" or "wide"."""
-    inside = element("h3", text(title)) + body + element("figcaption", text(how))
-    return element("figure", inside, cls=width)
-
-
-def absent(title: str, why: str) -> str:
-    """What stands where a figure cannot."""
-    return element("figure", element("h3", text(title)) + element("p", text(why), cls="absent"), cls="missing")
-
-
-def _titled(name: str, facet: Facet) -> str:
-    return f"{name}: {facet.title}" if facet.title else name
-
-
-def step_split(facet: Facet) -> str:
-    """Where the time of a step goes, a bar for each run."""
-    title = _titled("Where a step's time goes", facet)
-    bars = [
-        Bar(
+    def make_series(self, run: SavedRun, points: Sequence[tuple[float, float]]) -> LineSeries:
+        """Return a line through `points` in the style of `run`."""
+        return LineSeries(
             name=run.strategy,
-            suffix=f", {workers_text(run.workers)}",
-            parts=(max(run.compute, 0.0), max(run.exposed, 0.0), max(run.wait, 0.0)),
-            form=run.closed_form,
+            points=points,
+            color=self.strategies.index(run.strategy),
+            dash=self.worker_counts.index(run.workers),
+            variant=format_workers(run.workers) if len(self.worker_counts) > 1 else "",
         )
-        for run in sorted(facet.done, key=lambda run: run.workers)
-    ]
-    if not bars:
-        return absent(title, "No run has finished a step.")
-    form = any(bar.form is not None for bar in bars)
-    how = "Each bar is the mean step of the slowest worker: compute, exposed communication and wait"
-    how += "; the diamond is the closed form." if form else "."
-    return card(title, split_bars(bars, title) + kinds_key(form), how)
 
 
-def scaling(facet: Facet, looks: Looks) -> str:
-    """Step time and throughput against the number of workers, closed forms dashed."""
-    title = _titled("Step time against workers", facet)
-    counts = {
-        strategy: {run.workers for run in facet.done if run.strategy == strategy} for strategy in looks.strategies
-    }
-    if max(map(len, counts.values())) < 2:
-        return absent(title, "Shown if a strategy ran with at least two numbers of workers.")
-    measured, forms = _scaling_series(facet, looks, rate=False)
-    how = "Lower is better. Dashed: the closed form."
-    first = _scaling_plot(title, measured, forms, "step time", "time", how)
-    title = _titled("Throughput against workers", facet)
-    measured, forms = _scaling_series(facet, looks, rate=True)
-    if not measured:
-        return first + absent(title, "Unknown, because the batch size is not recorded.")
-    how = "Higher is better; a line through the origin is perfect scaling. Dashed: the closed form."
-    return first + _scaling_plot(title, measured, forms, "samples per second", "count", how)
-
-
-def _scaling_series(facet: Facet, looks: Looks, rate: bool) -> tuple[list[Series], list[Series]]:
-    measured, forms = [], []
-    for strategy in looks.strategies:
-        runs = sorted((run for run in facet.done if run.strategy == strategy), key=lambda run: run.workers)
-        index = looks.strategies.index(strategy)
-        points = [(float(r.workers), _value(r, r.step_time, rate)) for r in runs]
-        points = [point for point in points if point[1] > 0]
-        form = [(float(r.workers), _value(r, r.closed_form, rate)) for r in runs]
-        form = [point for point in form if point[1] > 0]
-        if points:
-            measured.append(Series(name=strategy, points=points, colour=index, shape=index, broad=True))
-        if form:
-            name = f"{strategy}, closed form"
-            forms.append(Series(name=name, points=form, colour=index, shape=index, dash=1, bare=True))
-    return measured, forms
-
-
-def _value(run: Run, step_time: float | None, rate: bool) -> float:
-    if not step_time:
-        return 0.0
-    if not rate:
-        return step_time
-    return run.batch / step_time if run.batch else 0.0
-
-
-def _scaling_plot(
-    title: str, measured: Sequence[Series], forms: Sequence[Series], name: str, kind: str, how: str
-) -> str:
-    series = [*measured, *forms]
-    workers = sorted({point[0] for one in series for point in one.points})
-    wide = workers[-1] > 4 * workers[0]
-    x = Axis(title="workers" + (", logarithmic" if wide else ""), log=wide, zero=False, marks=workers)
-    y = axis_of([point[1] for one in series for point in one.points], name, kind)
-    return card(
-        title, line_plot(series, x, y, title) + key(measured, dashes=[("closed form", 1)] if forms else []), how
+def step_time_bar(run: SavedRun, suffix: str = "", is_best: bool = False) -> TimeBar:
+    """Return the mean step of `run` as a bar of compute, exposed communication and wait."""
+    phases = (run.compute, run.exposed, run.wait)
+    return TimeBar(
+        name=run.strategy, suffix=suffix, segments=phases, estimate=run.analytical_step_time, is_best=is_best
     )
 
 
-def losses(facet: Facet, looks: Looks) -> str:
-    """Loss against time and against steps, and how far models are apart where that was measured."""
-    runs = [run for run in facet.runs if len(run.curve) > 1]
-    title = _titled("Loss against time", facet)
+def step_breakdown_figure(group: RunGroup) -> FigureView:
+    """Return a figure with a stacked bar for the mean step of each run."""
+    title = _title("Step time breakdown", group)
+    runs = sorted(group.timed_runs, key=lambda run: run.workers)
     if not runs:
-        return absent(_titled("Loss", facet), "No loss: workloads do not train.")
-    curves = [(run, thinned(run.curve)) for run in runs]
-    against_time = [looks.series(run, [(p.time, p.loss) for p in curve]) for run, curve in curves]
-    against_steps = [looks.series(run, [(float(p.step), p.loss) for p in curve]) for run, curve in curves]
-    longest = max(len(run.curve) for run in runs)
-    means = "" if longest <= MOST_POINTS else f" Each point is a mean over up to {-(-longest // MOST_POINTS)} steps."
-    y = Axis(title="loss", zero=False)
-    time = "virtual time" if any(run.raw.get("virtual") for run in runs) else "time"
-    first = card(
-        title,
-        line_plot(against_time, Axis(title=time, kind="time"), y, title) + looks.key(runs),
-        f"The line that falls first learns fastest in {time}.{means}",
+        return FigureView(title, "No run has finished a step.")
+    chart = stacked_time_chart([step_time_bar(run, f", {format_workers(run.workers)}") for run in runs])
+    return FigureView(title, "Each bar is the mean step of the slowest worker.", chart)
+
+
+def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
+    """Return figures of step time and throughput against the number of workers."""
+    time_title, throughput_title = _title("Step time vs. workers", group), _title("Throughput vs. workers", group)
+    runs = sorted(group.timed_runs, key=lambda run: run.workers)
+    if all(len({run.workers for run in runs if run.strategy == name}) < 2 for name in styles.strategies):
+        return [FigureView(time_title, "Shown if a strategy ran with at least two worker counts.")]
+    counts = sorted({run.workers for run in runs})
+    x = ChartAxis(title="workers", log=counts[-1] > 4 * counts[0], zero=False, ticks=counts)
+
+    def make_figure(title: str, caption: str, series: Sequence[LineSeries], y_title: str, quantity: str) -> FigureView:
+        if not series:
+            return FigureView(title, "Unknown, because the batch size is not recorded.")
+        y = auto_axis([value for line in series for _, value in line.points], y_title, quantity)
+        return FigureView(title, caption, line_chart(series, x, y))
+
+    times = _scaling_series(runs, styles, lambda run, seconds: seconds)
+    throughputs = _scaling_series(
+        [run for run in runs if run.batch], styles, lambda run, seconds: (run.batch or 0) / seconds
     )
-    title = _titled("Loss against steps", facet)
-    second = card(
-        title,
-        line_plot(against_steps, Axis(title="step"), y, title) + looks.key(runs),
-        f"Strategies with the same line learn the same per step, and differ in speed only.{means}",
-    )
-    return first + second + _consensus(facet, looks)
-
-
-def _consensus(facet: Facet, looks: Looks) -> str:
-    """Distance of the learners' models from their mean; nothing where no run measures it."""
-    runs = [run for run in facet.runs if run.consensus]
-    if not runs:
-        return ""
-    title = _titled("Consensus distance against steps", facet)
-    series = [looks.series(run, run.consensus[:: -(-len(run.consensus) // MOST_POINTS)]) for run in runs]
-    y = axis_of([distance for run in runs for _, distance in run.consensus], "distance from the mean", "number")
-    how = "Mean distance of a worker's model from the average model. If it keeps rising, the models diverge."
-    return card(title, line_plot(series, Axis(title="step"), y, title) + looks.key(runs), how)
-
-
-def thinned(curve: Sequence[Point]) -> list[Point]:
-    """At most MOST_POINTS points: means of the loss over equal numbers of steps, at the last step of each."""
-    each = -(-len(curve) // MOST_POINTS)
-    if each <= 1:
-        return list(curve)
-    parts = [curve[i : i + each] for i in range(0, len(curve), each)]
-    return [Point(part[-1].step, part[-1].time, sum(p.loss for p in part) / len(part)) for part in parts]
-
-
-def run_timeline(run: Run, budget: int) -> str:
-    """The timeline of a window of steps."""
-    trace = read_trace(run)
-    if trace is None:
-        return absent("Timeline", "The folder has no readable trace.")
-    line = timeline(trace, run.ranks, budget)
-    if line is None:
-        return absent("Timeline", "The trace is empty.")
-    title = f"Timeline of {line.note}"
-    bar = '<div class="zoom"></div>'
-    how = (
-        "Thick band: what the rank does. Thin band below: its data in flight, then its background activities. "
-        "Point at an interval for its name and bytes."
-    )
-    thin = [("wire", "data in flight")]
-    thin += [("lane", "background activities")] if any(row.lanes for row in line.rows) else []
-    return card(title, bar + draw(line, title) + kinds_key(thin=thin), how, width="wide")
-
-
-def run_ranks(run: Run) -> str:
-    """Where the time of each rank goes over the whole run."""
-    title = "Where each rank's time goes"
-    by_number = {int(rank.get("rank", i)): rank for i, rank in enumerate(run.ranks)}
-    if not by_number:
-        return absent(title, "The folder has no times of single ranks.")
-    shown, names = shown_ranks(run.ranks), rank_names(run.ranks)
-    if len(shown) > 16:
-        shown = sorted(shown, key=lambda number: (by_number[number].get("wait") or 0.0, number))
-        shown = sorted({*shown[:4], *shown[len(shown) // 2 - 2 : len(shown) // 2 + 2], *shown[-4:]})
-    bars = [
-        Bar(
-            name=names[number],
-            parts=(_seconds(rank, "compute"), _seconds(rank, "exposed_communication"), _seconds(rank, "wait")),
-        )
-        for number, rank in ((number, by_number[number]) for number in shown)
+    caption = "Higher is better. With perfect scaling, throughput is proportional to the number of workers."
+    return [
+        make_figure(time_title, "Lower is better.", times, "step time", "time"),
+        make_figure(throughput_title, caption, throughputs, "samples per second", "count"),
     ]
-    how = "The whole run of each rank. The others wait for a rank whose bar is mostly compute."
-    if len(shown) < len(by_number):
-        how += f" {len(shown)} of {len(by_number)} ranks: those with the least, median and longest waits."
-    return card(title, split_bars(bars, title) + kinds_key(), how)
 
 
-def _seconds(rank: Object, name: str) -> float:
-    return max(float(rank.get(name) or 0.0), 0.0)
+def _scaling_series(
+    runs: Sequence[SavedRun], styles: LineStyles, metric: Callable[[SavedRun, float], float]
+) -> list[LineSeries]:
+    """Return `metric(run, step_time)` for each strategy: solid for the runs, dashed for the analytical model."""
+    series = []
+    for color, name in enumerate(styles.strategies):
+        for dash, variant in enumerate(("run", "analytical model")):
+            points = [
+                (run.workers, metric(run, seconds))
+                for run in runs
+                if run.strategy == name and (seconds := run.step_time if variant == "run" else run.analytical_step_time)
+            ]
+            if points:
+                series.append(
+                    LineSeries(name=name, points=points, color=color, dash=dash, variant=variant, markers=not dash)
+                )
+    return series
 
 
-def run_links(run: Run) -> str:
-    """Bytes on each link."""
-    title = "Bytes per link and step"
-    if not any(run.link_bytes.values()):
-        return absent(title, f"Engine {run.engine or 'unknown'} does not measure single links, or nothing was sent.")
-    how = "Payload per step. A link with much more than the others is the bottleneck."
-    return card(title, link_bars(run.link_bytes, run.steps, title), how + note_on_links(run.link_bytes))
+def loss_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
+    """Return figures of the loss against time and steps, and of the consensus distance if it was logged."""
+    runs = [run for run in group.runs if len(run.curve) > 1]
+    if not runs:
+        return [FigureView(_title("Loss", group), "No loss: workloads do not train.")]
+    curves = [(run, downsample_curve(run.curve)) for run in runs]
+    by_time = [styles.make_series(run, [(point.time, point.loss) for point in curve]) for run, curve in curves]
+    by_step = [styles.make_series(run, [(point.step, point.loss) for point in curve]) for run, curve in curves]
+    stride = max(_stride(run.curve) for run in runs)
+    smoothing = f" Each point is a mean over up to {stride} steps." if stride > 1 else ""
+    clock = "virtual time" if any(run.raw.get("virtual") for run in runs) else "time"
+    y = ChartAxis(title="loss", zero=False)
+    return [
+        FigureView(
+            _title("Loss vs. time", group),
+            f"The curve that falls first converges fastest in {clock}.{smoothing}",
+            line_chart(by_time, ChartAxis(title=clock, quantity="time"), y),
+        ),
+        FigureView(
+            _title("Loss vs. steps", group),
+            f"Strategies with the same curve make the same progress per step and differ only in speed.{smoothing}",
+            line_chart(by_step, ChartAxis(title="step"), y),
+        ),
+        *_consensus_figures(group, styles),
+    ]
 
 
-def run_waits(run: Run) -> str:
-    """Who waited for whom."""
-    title = "Who waited for whom"
-    waits = {(rank, other): seconds for rank, other, seconds in run.waits if seconds > 0}
-    if not waits:
-        return absent(title, "No rank waited for another one.")
-    names = rank_names(run.ranks)
-    ranks = shown_ranks(run.ranks) or sorted({rank for rank, _ in waits})
-    body = wait_matrix(waits, ranks, names, title)
-    how = "The row waited for the column; darker is longer. A dark column is a slow rank."
-    drawn = sum(rank in ranks for rank, _ in waits)
-    how += f" The {MOST_SQUARES} longest of {drawn} waits." if drawn > MOST_SQUARES else ""
-    return card(title, body, how)
+def _consensus_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
+    runs = [run for run in group.runs if run.consensus]
+    if not runs:
+        return []
+    series = [styles.make_series(run, run.consensus[:: _stride(run.consensus)]) for run in runs]
+    y = auto_axis([distance for run in runs for _, distance in run.consensus], "distance from the mean")
+    caption = "Mean distance of a worker's model from the average model. If it keeps rising, the models diverge."
+    chart = line_chart(series, ChartAxis(title="step"), y)
+    return [FigureView(_title("Consensus distance vs. steps", group), caption, chart)]
+
+
+def downsample_curve(curve: Sequence[LossPoint]) -> list[LossPoint]:
+    """Reduce a loss curve to at most `MAX_CURVE_POINTS` window means, each placed at the last step of its window."""
+    stride = _stride(curve)
+    windows = [curve[start : start + stride] for start in range(0, len(curve), stride)]
+    return [LossPoint(window[-1].step, window[-1].time, fmean(point.loss for point in window)) for window in windows]
+
+
+def _stride(curve: Sequence[object]) -> int:
+    return max(1, math.ceil(len(curve) / MAX_CURVE_POINTS))
+
+
+def _title(name: str, group: RunGroup) -> str:
+    return f"{name}: {group.title}" if group.title else name

@@ -1,11 +1,12 @@
-"""What the words of tables and reports mean: hints behind headings, and the page docs/glossary.md."""
+"""Definitions of the terms used in tables and reports, for tooltips and docs/glossary.md."""
 
 from __future__ import annotations
 
 TERMS: dict[str, str] = {
     "bucket": "Gradients of several layers, packed together and sent as one message.",
     "cell": "One run of a comparison: a strategy on a cluster with a number of workers.",
-    "closed form": "A formula for the step time, from the strategy's messages and the constants of the cluster. "
+    "analytical model": "A formula for the step time, from the strategy's messages and the constants "
+    "of the cluster. "
     "Nothing is run.",
     "effect": "What a strategy changes in learning, compared with one process that has the whole batch: `exact` "
     "changes nothing, `lossy` compresses gradients, and so on.",
@@ -26,7 +27,7 @@ TERMS: dict[str, str] = {
     "wait": "Time in which a worker waits for another rank that is not ready to communicate.",
     "workload": "A built-in model that is simulated for timing only. It does not train, so it has no loss.",
 }
-"""Word -> its meaning, as the page has it; a test compares them."""
+"""Definition of each term. A test checks that docs/glossary.md has the same text."""
 
 COLUMNS: dict[str, str] = {
     "workers": "Ranks that train; servers are extra.",
@@ -41,10 +42,10 @@ COLUMNS: dict[str, str] = {
     "time to target": "Time from the start of training until the target was reached.",
     "samples per\u00a0s": "Global batch / step time.",
     "codec": "Time to compress and decompress what is sent; part of compute.",
-    "wire": "Time with data of this worker in flight.",
+    "in flight": "Time with data of this worker in flight.",
     "hidden comm.": TERMS["hidden communication"],
-    "residual memory": "Memory of each worker for error feedback, by the closed form.",
-    "closed form": TERMS["closed form"],
-    "difference": "Step time compared with the closed form.",
+    "residual memory": "Memory of each worker for error feedback, by the analytical model.",
+    "analytical model": TERMS["analytical model"],
+    "difference": "Step time compared with the analytical model.",
 }
-"""Heading of the report's table -> its meaning."""
+"""Definition of each column of the report's table, by heading."""

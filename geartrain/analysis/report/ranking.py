@@ -1,64 +1,64 @@
-"""The picture that answers the question of a comparison: its runs side by side, the best one first and marked."""
+"""Rank the runs of a comparison by speed or by time to target."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from geartrain.analysis.report.charts.bars import Bar, kinds_key, split_bars
-from geartrain.analysis.report.figures import card
-from geartrain.analysis.report.reading import Run
-from geartrain.analysis.report.words import Facet, facets, pace, workers_text
+from geartrain.analysis.report.charts import PALETTE, TimeBar, stacked_time_chart
+from geartrain.analysis.report.figures import step_time_bar
+from geartrain.analysis.report.run_loader import SavedRun
+from geartrain.analysis.report.summary import RunGroup, format_workers, group_runs, time_per_sample
+from geartrain.analysis.report.views import FigureView
 
-MOST = 12
-"""Runs that get a bar; the others stand in the table."""
-
-_TARGET = (("target", "time to target"),)
+MAX_RANKING_BARS = 12
 
 
-def ranked(runs: Sequence[Run]) -> list[Run]:
-    """The runs in groups that may be compared, in each the best one first.
+def sort_best_first(runs: Sequence[SavedRun]) -> list[SavedRun]:
+    """Sort each group of comparable runs from best to worst, and concatenate the groups.
 
-    Those with the most workers come first, then the shortest step; where a target was set, the first at the target.
+    If any run of a group reached the target, the time to target decides. Otherwise the runs with the most workers come
+    first, and among them the fastest.
     """
-    return [run for facet in facets(runs) for run in _order(facet)]
+    return [run for group in group_runs(runs) for run in _sort_group(group)]
 
 
-def winners(runs: Sequence[Run]) -> list[Run]:
-    """The best run of each group, where there are others to be better than."""
-    firsts = [_order(facet)[0] for facet in facets(runs) if len(facet.rivals) > 1]
-    return [run for run in firsts if run.step_time and not run.error]
+def best_runs(runs: Sequence[SavedRun]) -> list[SavedRun]:
+    """Return the best run of each group that has at least two completed runs."""
+    leaders = [_sort_group(group)[0] for group in group_runs(runs) if len(group.completed_runs) > 1]
+    return [run for run in leaders if run.step_time and not run.error]
 
 
-def ranking(facet: Facet) -> str:
-    """A bar for each run with the most workers: its step time, or its time to the target where one was reached."""
-    order = [run for run in _order(facet) if run in facet.rivals]
-    if facet.reached:
-        bars = [_to_target(run, best=run is order[0]) for run in order]
-        title, key, how = "Time to target", "", "Shortest first: how long each run trained until it reached the target."
+def ranking_figure(group: RunGroup) -> FigureView:
+    """Return a bar chart of the time to target if any run reached it, else of the step time with the most workers."""
+    runs = [run for run in _sort_group(group) if run in group.completed_runs]
+    if group.runs_at_target:
+        title, caption = "Time to target", "Training time until each run reached the target, shortest first."
+        bars = [_time_to_target_bar(run, is_best=run is runs[0]) for run in runs]
+        chart = stacked_time_chart(bars[:MAX_RANKING_BARS], {"time to target": PALETTE[0]})
     else:
-        most = order[0].workers
-        order = [run for run in order if run.workers == most]
-        bars = [_step(run, best=run is order[0] and len(order) > 1) for run in order]
-        title, form = f"Step time with {workers_text(most)}", any(run.closed_form for run in order)
-        key, how = kinds_key(form), "Fastest first: how long the slowest worker takes for a step, and what for."
-    if len(bars) > MOST:
-        how += f" {len(bars) - MOST} more runs are in the table."
-    return card(title, split_bars(bars[:MOST], title) + key, how)
+        runs = [run for run in runs if run.workers == runs[0].workers]
+        title = f"Step time with {format_workers(runs[0].workers)}"
+        caption = "Mean step of the slowest worker, fastest run first."
+        bars = [step_time_bar(run, is_best=run is runs[0] and len(runs) > 1) for run in runs]
+        chart = stacked_time_chart(bars[:MAX_RANKING_BARS])
+    if len(bars) > MAX_RANKING_BARS:
+        caption += f" {len(bars) - MAX_RANKING_BARS} more runs are in the table."
+    return FigureView(title, caption, chart)
 
 
-def _order(facet: Facet) -> list[Run]:
-    if facet.reached:
-        return sorted(facet.runs, key=lambda run: (run.time_to_target is None, run.time_to_target or pace(run)))
-    return sorted(facet.runs, key=lambda run: (bool(run.error), -run.workers, pace(run)))
+def _sort_group(group: RunGroup) -> list[SavedRun]:
+    if group.runs_at_target:
+        return sorted(
+            group.runs, key=lambda run: (run.time_to_target is None, run.time_to_target or time_per_sample(run))
+        )
+    return sorted(group.runs, key=lambda run: (bool(run.error), -run.workers, time_per_sample(run)))
 
 
-def _step(run: Run, best: bool) -> Bar:
-    parts = (max(run.compute, 0.0), max(run.exposed, 0.0), max(run.wait, 0.0))
-    return Bar(name=run.strategy, parts=parts, form=run.closed_form, best=best)
-
-
-def _to_target(run: Run, best: bool) -> Bar:
-    reached = run.time_to_target
-    note = "not reached" if reached is None else ""
-    suffix = f", {workers_text(run.workers)}"
-    return Bar(name=run.strategy, suffix=suffix, parts=(reached or 0.0,), kinds=_TARGET, note=note, best=best)
+def _time_to_target_bar(run: SavedRun, is_best: bool) -> TimeBar:
+    return TimeBar(
+        name=run.strategy,
+        suffix=f", {format_workers(run.workers)}",
+        segments=(run.time_to_target or 0.0,),
+        note="not reached" if run.time_to_target is None else "",
+        is_best=is_best,
+    )

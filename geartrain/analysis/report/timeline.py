@@ -1,4 +1,4 @@
-"""A window of a trace as rows of intervals, one row per rank: what it did, what was in flight, what its lanes did."""
+"""Extract a window of a few steps from a trace, as one row of intervals per rank."""
 
 from __future__ import annotations
 
@@ -6,89 +6,113 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
+from geartrain.analysis.report.run_loader import JsonObject
+from geartrain.analysis.report.views import TimelineView
 from geartrain.common.units import format_size
 
-MOST_RANKS = 64
-"""Ranks that are drawn one by one; of more, those that waited least, about the median, and most."""
+MAX_TIMELINE_RANKS = 64
+"""Maximum number of ranks that are all shown. Larger runs are sampled by wait time."""
 
-SHOWN_STEPS = 3
-"""Steps in the window, if the budget allows; the first step is left out where there are others: it warms up."""
+MAX_TIMELINE_STEPS = 3
+"""Maximum number of steps in a timeline. The warm-up step is skipped unless it is the only one."""
 
-_EACH = 4  # ranks of each sort when not all are drawn
-_MOST_LANES = 16  # ranks whose lanes are drawn
-_STEP = re.compile(r"step (\d+)")
-_KINDS = {"compute": "compute", "wait": "wait", "exposed communication": "exposed"}
-
-Object = Mapping[str, Any]
+_RANKS_PER_SAMPLE = 4  # taken from each of: shortest, median and longest waits, and non-workers
+_MAX_RANKS_WITH_BACKGROUND = 16
+_STEP_NAME = re.compile(r"step (\d+)")
+_KIND_BY_THREAD = {"compute": "compute", "wait": "wait", "exposed communication": "exposed"}
+_MAX_INTERVALS_PER_PAGE = 32_000
+_MAX_INTERVALS_PER_TIMELINE = 8_000  # a screen cannot resolve more
+_LEGEND = {
+    "compute": "compute",
+    "exposed": "exposed communication",
+    "wait": "wait",
+    "in_flight": "data in flight",
+    "background": "background task",
+}
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
-    """An interval in nanoseconds from the window's begin. `kind`: compute, exposed, wait, wire, lane, step or span."""
+class TimelineInterval:
+    """An interval of a timeline, in nanoseconds from the start of the window.
+
+    `kind` is "compute", "exposed", "wait", "in_flight", "background", "step" or "span".
+    """
 
     begin: int
     length: int
     kind: str
-    tip: str
+    tooltip: str
 
 
 @dataclass(slots=True)
-class Row:
-    """A rank's intervals: `main` never overlap, `wire` and `lanes` may; `steps` has the program's own spans, too.
+class TimelineRow:
+    """The timeline intervals of one rank.
 
-    `label` stands beside it in the place of `name`.
+    Attributes:
+        name: Name of the rank in tooltips.
+        main: Compute, exposed communication and wait. These never overlap.
+        in_flight: Communication in flight. These may overlap.
+        background: Background tasks. These may overlap.
+        steps: Training steps and user-defined spans.
+        label: Axis label, if it differs from `name`.
     """
 
     name: str
-    main: list[Item] = field(default_factory=list)
-    wire: list[Item] = field(default_factory=list)
-    lanes: list[Item] = field(default_factory=list)
-    steps: list[Item] = field(default_factory=list)
+    main: list[TimelineInterval] = field(default_factory=list)
+    in_flight: list[TimelineInterval] = field(default_factory=list)
+    background: list[TimelineInterval] = field(default_factory=list)
+    steps: list[TimelineInterval] = field(default_factory=list)
     label: str = ""
 
-    def band(self, kind: str) -> list[Item]:
-        """The list that an interval of a kind belongs to."""
-        return {"wire": self.wire, "lane": self.lanes, "step": self.steps, "span": self.steps}.get(kind, self.main)
+    def band(self, kind: str) -> list[TimelineInterval]:
+        """Return the list that holds the intervals of `kind`."""
+        return {"in_flight": self.in_flight, "background": self.background, "step": self.steps, "span": self.steps}.get(
+            kind, self.main
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class Timeline:
-    """What is drawn. `begin` and `length` in nanoseconds; `note` says what was chosen, in words; `steps` how many."""
+class RunTimeline:
+    """A window of a trace that covers `steps` training steps. `begin` and `length` are in nanoseconds."""
 
     begin: int
     length: int
-    rows: list[Row]
-    note: str
+    rows: list[TimelineRow]
+    description: str
     steps: int = 0
 
 
 @dataclass(slots=True)
-class _Event:
+class _ChromeTraceEvent:
     pid: int
     begin: int
     end: int
     kind: str
     name: str
-    args: Object
+    args: JsonObject
 
 
-def shown_ranks(ranks: Sequence[Object]) -> list[int]:
-    """All ranks up to MOST_RANKS; else those that waited least, those about the median and those that waited most."""
+def select_ranks(ranks: Sequence[JsonObject]) -> list[int]:
+    """Return the ranks to display: all, or in a large run those with the shortest, median and longest waits."""
     numbers = [int(rank.get("rank", i)) for i, rank in enumerate(ranks)]
-    if len(numbers) <= MOST_RANKS:
+    if len(numbers) <= MAX_TIMELINE_RANKS:
         return numbers
-    waited = sorted(zip(numbers, ranks, strict=True), key=lambda pair: (pair[1].get("wait") or 0.0, pair[0]))
-    workers = [number for number, rank in waited if rank.get("role", "worker") == "worker"]
-    services = [number for number, rank in waited if rank.get("role", "worker") != "worker"]
-    middle = max(0, len(workers) // 2 - _EACH // 2)
-    chosen = [*workers[:_EACH], *workers[middle : middle + _EACH], *workers[-_EACH:], *services[-_EACH:]]
-    return sorted(set(chosen))
+    by_wait = sorted(zip(numbers, ranks, strict=True), key=lambda pair: (pair[1].get("wait") or 0.0, pair[0]))
+    workers = [number for number, rank in by_wait if rank.get("role", "worker") == "worker"]
+    non_workers = [number for number, rank in by_wait if rank.get("role", "worker") != "worker"]
+    middle = max(0, len(workers) // 2 - _RANKS_PER_SAMPLE // 2)
+    selected = [
+        *workers[:_RANKS_PER_SAMPLE],
+        *workers[middle : middle + _RANKS_PER_SAMPLE],
+        *workers[-_RANKS_PER_SAMPLE:],
+        *non_workers[-_RANKS_PER_SAMPLE:],
+    ]
+    return sorted(set(selected))
 
 
-def rank_names(ranks: Sequence[Object]) -> dict[int, str]:
-    """`rank 3`, or `rank 4 (server)` where it does not train."""
+def rank_names(ranks: Sequence[JsonObject]) -> dict[int, str]:
+    """Return a display name for each rank, such as "rank 3" or "rank 4 (server)"."""
     names = {}
     for i, rank in enumerate(ranks):
         role, number = rank.get("role", "worker"), int(rank.get("rank", i))
@@ -96,96 +120,142 @@ def rank_names(ranks: Sequence[Object]) -> dict[int, str]:
     return names
 
 
-def timeline(trace: Object, ranks: Sequence[Object], budget: int, most_steps: int | None = None) -> Timeline | None:
-    """The window of a trace that fits a budget of intervals; None when the trace holds nothing to draw.
+def build_timeline(
+    trace: JsonObject, ranks: Sequence[JsonObject], max_intervals: int, max_steps: int | None = None
+) -> RunTimeline | None:
+    """Return a timeline of the first steps after the warm-up step, or None if the trace is empty.
 
     Args:
-        most_steps: in the window; SHOWN_STEPS if left out.
+        trace: The trace in Chrome trace format.
+        ranks: The per-rank totals from run.json.
+        max_intervals: The window is shortened until it has at most this many intervals.
+        max_steps: Maximum number of steps. Default: `MAX_TIMELINE_STEPS`.
     """
-    chosen = shown_ranks(ranks)
-    wanted = set(chosen) if ranks else None
-    events = [event for event in _events(trace) if wanted is None or event.pid in wanted]
+    selected = select_ranks(ranks)
+    wanted = set(selected) if ranks else None
+    events = [event for event in _parse_events(trace) if wanted is None or event.pid in wanted]
     if not any(event.kind not in ("step", "span") for event in events):
         return None
-    begin, end, steps, words = _window(events, budget, SHOWN_STEPS if most_steps is None else most_steps)
-    names, no_lanes = rank_names(ranks), all(event.kind != "lane" for event in events)
-    order = chosen if ranks else sorted({event.pid for event in events})
-    roomy = len(order) <= _MOST_LANES
-    rows = {pid: Row(names.get(pid, f"rank {pid}")) for pid in order}
+    begin, end, steps, description = _select_window(
+        events, max_intervals, MAX_TIMELINE_STEPS if max_steps is None else max_steps
+    )
+    names, no_background = rank_names(ranks), all(event.kind != "background" for event in events)
+    order = selected if ranks else sorted({event.pid for event in events})
+    show_background = len(order) <= _MAX_RANKS_WITH_BACKGROUND
+    rows = {pid: TimelineRow(names.get(pid, f"rank {pid}")) for pid in order}
     for event in events:
         first, last = max(event.begin, begin), min(event.end, end)
-        if first < last and (event.kind != "lane" or roomy):
-            item = Item(first - begin, last - first, event.kind, _tip(event))
-            rows[event.pid].band(event.kind).append(item)
-    note = _on_ranks(len(ranks), len(order)) + ("" if roomy or no_lanes else ", without their lanes")
-    return Timeline(begin, end - begin, list(rows.values()), words + note, steps)
+        if first < last and (event.kind != "background" or show_background):
+            interval = TimelineInterval(first - begin, last - first, event.kind, _format_tooltip(event))
+            rows[event.pid].band(event.kind).append(interval)
+    note = _describe_ranks(len(ranks), len(order)) + (
+        "" if show_background or no_background else ", without background tasks"
+    )
+    return RunTimeline(begin, end - begin, list(rows.values()), description + note, steps)
 
 
-def _on_ranks(there: int, shown: int) -> str:
-    if shown < there:
-        return f" on {shown} of {there} ranks: those that waited least, about the median, and most"
-    return f" on all {there} ranks" if there > 1 else ""
+def interval_budget(num_timelines: int) -> int:
+    """Return the maximum number of intervals for each of `num_timelines` timelines on one page."""
+    return min(_MAX_INTERVALS_PER_TIMELINE, _MAX_INTERVALS_PER_PAGE // max(num_timelines, 1))
 
 
-def _events(trace: Object) -> Iterator[_Event]:
+def timeline_view(timeline: RunTimeline, legend: Mapping[str, str] = _LEGEND) -> TimelineView:
+    """Encode a timeline for the page's script. `legend` maps interval kinds to their labels.
+
+    Timelines are not Altair charts, because zooming them would require the Vega runtime in every page.
+    """
+    tooltips: dict[str, int] = {}
+    kinds: dict[str, int] = {}
+
+    def encode(interval: TimelineInterval) -> list[int]:
+        kind = kinds.setdefault(interval.kind, len(kinds))
+        return [interval.begin, interval.length, kind, tooltips.setdefault(interval.tooltip, len(tooltips))]
+
+    rows = [
+        {
+            "name": row.name,
+            # Shorten "rank 4 (server)" to "server 4" to fit the margin.
+            "label": re.sub(r"rank (\d+) \((.{1,7}).*\)", r"\2 \1", row.label or row.name),
+            "bands": [list(map(encode, band)) for band in (row.main, row.in_flight, row.background, row.steps)],
+        }
+        for row in timeline.rows
+    ]
+    labels = {kind: label for kind, label in legend.items() if kind in kinds}
+    data = {"length": timeline.length, "rows": rows, "kinds": list(kinds), "labels": labels, "tooltips": list(tooltips)}
+    return TimelineView(data, labels)
+
+
+def _describe_ranks(total: int, shown: int) -> str:
+    if shown < total:
+        return f" on {shown} of {total} ranks: those with the shortest, median and longest waits"
+    return f" on all {total} ranks" if total > 1 else ""
+
+
+def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
     threads: dict[tuple[int, int], str] = {}
-    written = trace.get("traceEvents") or []
-    for event in written:
+    raw_events = trace.get("traceEvents") or []
+    for event in raw_events:
         if event.get("ph") == "M" and event.get("name") == "thread_name":
             threads[event["pid"], event["tid"]] = str(event.get("args", {}).get("name", ""))
-    for event in written:
+    for event in raw_events:
         if event.get("ph") != "X":
             continue
         thread = threads.get((event["pid"], event["tid"]), "")
         begin = round(event["ts"] * 1000)
-        kind = _KINDS.get(thread) or ("wire" if thread.startswith("communication") else "")
+        kind = _KIND_BY_THREAD.get(thread) or ("in_flight" if thread.startswith("communication") else "")
         name = str(event.get("name", ""))
-        kind = kind or ("lane" if thread.startswith("lane ") else "step" if _STEP.fullmatch(name) else "span")
-        if kind == "lane":
+        kind = kind or (
+            "background" if thread.startswith("lane ") else "step" if _STEP_NAME.fullmatch(name) else "span"
+        )
+        if kind == "background":
             name = f"{thread}: {name}"
-        yield _Event(event["pid"], begin, begin + round(event["dur"] * 1000), kind, name, event.get("args") or {})
+        yield _ChromeTraceEvent(
+            event["pid"], begin, begin + round(event["dur"] * 1000), kind, name, event.get("args") or {}
+        )
 
 
-def _window(events: Sequence[_Event], budget: int, most: int) -> tuple[int, int, int, str]:
-    """Begin, end, number of steps and words: as many steps as the budget allows, at least a part of one."""
-    steps: dict[int, list[_Event]] = defaultdict(list)
+def _select_window(
+    events: Sequence[_ChromeTraceEvent], max_intervals: int, max_steps: int
+) -> tuple[int, int, int, str]:
+    """Return the begin, end, step count and description of a window with at most `max_intervals` events."""
+    steps: dict[int, list[_ChromeTraceEvent]] = defaultdict(list)
     for event in events:
-        found = _STEP.fullmatch(event.name) if event.kind == "step" else None
-        if found:
-            steps[int(found[1])].append(event)
+        match = _STEP_NAME.fullmatch(event.name) if event.kind == "step" else None
+        if match:
+            steps[int(match[1])].append(event)
     numbers = sorted(steps)
     if len(numbers) > 1:
         numbers = numbers[1:]
-    for count in range(min(max(most, 1), len(numbers)), 0, -1):
-        chosen = [event for number in numbers[:count] for event in steps[number]]
-        begin, end = min(event.begin for event in chosen), max(event.end for event in chosen)
-        words = f"step {numbers[0]}" if count == 1 else f"steps {numbers[0]} to {numbers[count - 1]}"
-        if _inside(events, begin, end) <= budget:
-            return begin, end, count, words
+    for count in range(min(max(max_steps, 1), len(numbers)), 0, -1):
+        selected = [event for number in numbers[:count] for event in steps[number]]
+        begin, end = min(event.begin for event in selected), max(event.end for event in selected)
+        description = f"step {numbers[0]}" if count == 1 else f"steps {numbers[0]} to {numbers[count - 1]}"
+        if _count_overlapping(events, begin, end) <= max_intervals:
+            return begin, end, count, description
     if not numbers:
-        begin, end, words = min(e.begin for e in events), max(e.end for e in events), "the run"
-    whole = _inside(events, begin, end) <= budget
-    while _inside(events, begin, end) > budget and end > begin + 1:
+        begin, end, description = min(e.begin for e in events), max(e.end for e in events), "the run"
+    fits = _count_overlapping(events, begin, end) <= max_intervals
+    while _count_overlapping(events, begin, end) > max_intervals and end > begin + 1:
         end = begin + (end - begin) // 2
-    return begin, end, min(1, len(numbers)), words if whole else f"the first part of {words}"
+    return begin, end, min(1, len(numbers)), description if fits else f"the first part of {description}"
 
 
-def _inside(events: Sequence[_Event], begin: int, end: int) -> int:
+def _count_overlapping(events: Sequence[_ChromeTraceEvent], begin: int, end: int) -> int:
     return sum(event.begin < end and event.end > begin for event in events)
 
 
-def _tip(event: _Event) -> str:
+def _format_tooltip(event: _ChromeTraceEvent) -> str:
     if event.kind == "step":
         loss = event.args.get("loss")
         return event.name + (f", loss {loss:.5g}" if isinstance(loss, int | float) else "")
-    if event.kind != "wire":
+    if event.kind != "in_flight":
         return event.name
     nbytes, messages = event.args.get("bytes"), event.args.get("messages")
-    tip = event.name
+    tooltip = event.name
     if isinstance(nbytes, int | float) and nbytes > 0:
-        tip += f"\nsends {format_size(nbytes)} in {messages} message(s)"
+        tooltip += f"\nsends {format_size(nbytes)} in {messages} message(s)"
     size = event.args.get("size")
     if isinstance(size, int | float) and size > 0:
-        tip += f"\ntensor of {format_size(size)}"
+        tooltip += f"\ntensor of {format_size(size)}"
     peers = event.args.get("with") or f"{event.args.get('ranks', '?')} ranks"
-    return f"{tip}\nbetween ranks {peers}" if event.args.get("with") else f"{tip}\nbetween {peers}"
+    return f"{tooltip}\nbetween ranks {peers}" if event.args.get("with") else f"{tooltip}\nbetween {peers}"

@@ -1,1 +1,1 @@
-"""Many predictions along one or two axes: curves, who wins where, break-even points, and what had no effect."""
+"""Parameter sweeps: predict each strategy over one or two axes, and find crossover points and anomalies."""

@@ -1,11 +1,11 @@
-"""What a sweep varies: `--vary KEY=VALUES` as a value.
+"""Parse `--vary KEY=VALUES` into the axes of a sweep.
 
-links.rate=1Gbit/s..100Gbit/s        25 values, equally far apart in logarithms
-links.rate=1Gbit/s..100Gbit/s:7      7 of them
-links.latency=0us..1ms:5             from zero: equally far apart
-ranks=2..1024                        whole numbers and sizes: doubled from the first to the last
-ranks=2,3,12                         just these
-strategy.bucket_size=1MiB..64MiB     a setting of every strategy that has it
+links.rate=1Gbit/s..100Gbit/s        25 log-spaced values
+links.rate=1Gbit/s..100Gbit/s:7      7 log-spaced values
+links.latency=0us..1ms:5             evenly spaced, because the range starts at zero
+ranks=2..1024                        integers and sizes double from the first to the last
+ranks=2,3,12                         an explicit list
+strategy.bucket_size=1MiB..64MiB     an option of every strategy that has it
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from geartrain.common.spec_string import number, whole_number
 from geartrain.common.units import QUANTITIES, QuantityName, format_exact, format_rate, format_size, format_time
 from geartrain.perf.cluster.spec import Cluster
 
-Value = float | int | str
+AxisValue = float | int | str
 
-DEFAULT_VALUES = 25
-"""How many values a range has unless it says."""
+DEFAULT_NUM_VALUES = 25
+"""Number of values in a range that does not specify a count."""
 
-MOST_VALUES = 10_000
+MAX_NUM_VALUES = 10_000
 
 RUN_KEYS = ("ranks", "batch", "batch_per_worker")
-"""What is varied of a run itself: whole numbers."""
+"""Keys of the integer run parameters that can be swept."""
 
-SETTING = "strategy."
-"""What a key of a strategy's setting begins with."""
+OPTION_PREFIX = "strategy."
+"""Prefix of the keys that sweep a strategy option."""
 
-_QUANTITY: Mapping[str, QuantityName] = {
+_QUANTITY_BY_KEY: Mapping[str, QuantityName] = {
     "links.bandwidth": "rate",
     "links.latency": "time",
     "intra_node.bandwidth": "rate",
@@ -47,37 +47,37 @@ _QUANTITY: Mapping[str, QuantityName] = {
 
 
 @dataclass(frozen=True)
-class Axis:
-    """One thing that is varied.
+class SweepAxis:
+    """One swept parameter and its values.
 
     Attributes:
-        key: "ranks", "batch", "batch_per_rank", "strategy.SETTING", or a place of the cluster as `changed` takes it.
-        values: rising where they are numbers; SI units.
-        quantity: what they are; None for plain numbers and words.
+        key: One of `RUN_KEYS`, "strategy.OPTION", or the path of a field in the cluster file.
+        values: Strings, or numbers in ascending order and in SI units.
+        quantity: Physical quantity of the values, or None for plain numbers and strings.
     """
 
     key: str
-    values: tuple[Value, ...]
+    values: tuple[AxisValue, ...]
     quantity: QuantityName | None = None
 
     @property
-    def whole(self) -> bool:
-        """Whether there are only whole numbers: what lies between two of them is one, too."""
+    def is_integer(self) -> bool:
+        """Whether all values are integers, in which case crossover points are integers too."""
         return all(isinstance(value, int) for value in self.values)
 
     @property
-    def numeric(self) -> bool:
-        """Whether the values are numbers, so that there are curves."""
+    def is_numeric(self) -> bool:
+        """Whether all values are numbers."""
         return not any(isinstance(value, str) for value in self.values)
 
     @property
-    def log(self) -> bool:
-        """Whether values are far enough apart to be drawn in logarithms."""
+    def is_log_scale(self) -> bool:
+        """Whether the values are positive and span at least a factor of 8, which suits a log scale."""
         numbers = [float(value) for value in self.values if not isinstance(value, str)]
-        return self.numeric and min(numbers) > 0 and max(numbers) >= 8 * min(numbers)
+        return self.is_numeric and min(numbers) > 0 and max(numbers) >= 8 * min(numbers)
 
-    def text(self, value: Value) -> str:
-        """A value for people."""
+    def format_value(self, value: AxisValue) -> str:
+        """Format a value with its unit for display."""
         if isinstance(value, str):
             return value
         match self.quantity:
@@ -92,31 +92,31 @@ class Axis:
             case other:
                 return QUANTITIES[other].format(value)
 
-    def setting(self, value: Value) -> str:
-        """A value as a strategy's text has it."""
+    def format_option(self, value: AxisValue) -> str:
+        """Format a value without rounding, for use as an option in a strategy string."""
         return format_exact(value, self.quantity).replace(" ", "") if self.quantity else str(value)  # type: ignore[arg-type]
 
 
-def parse_vary(text: str) -> Axis:
-    """The axis that a text stands for; ConfigurationError says what is wrong with it."""
+def parse_vary(text: str) -> SweepAxis:
+    """Parse `KEY=VALUES` into a sweep axis. Raises `ConfigurationError` if the text is invalid."""
     key, equals, rest = (part.strip() for part in text.partition("="))
     if not (key and equals and rest):
         raise ConfigurationError(f"--vary {text!r} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s")
     _check_key(key)
     if ".." in rest:
-        return _range(key, rest)
-    read = [_value(part.strip(), key) for part in rest.split(",")]
-    quantity = _same(key, rest, [quantity for _, quantity in read])
-    values = tuple(dict.fromkeys(value for value, _ in read))
+        return _parse_range(key, rest)
+    parsed = [_parse_value(part.strip(), key) for part in rest.split(",")]
+    quantity = _common_quantity(key, rest, [quantity for _, quantity in parsed])
+    values = tuple(dict.fromkeys(value for value, _ in parsed))
     numbers = [value for value in values if not isinstance(value, str)]
     if numbers and len(numbers) < len(values):
         raise ConfigurationError(f"--vary {text!r} mixes numbers and words")
-    return _checked(Axis(key, tuple(sorted(numbers)) if numbers else values, quantity))
+    return _validate_values(SweepAxis(key, tuple(sorted(numbers)) if numbers else values, quantity))
 
 
-def check_axis(axis: Axis, cluster: Cluster) -> None:
-    """ConfigurationError where a cluster has no such place, or one of another quantity."""
-    if axis.key in RUN_KEYS or axis.key.startswith(SETTING):
+def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
+    """Raise `ConfigurationError` if the swept field does not exist in `cluster` or has a different unit."""
+    if axis.key in RUN_KEYS or axis.key.startswith(OPTION_PREFIX):
         return
     quantity = _quantity_at(cluster, axis.key)
     if axis.key not in KEYS and quantity and quantity != axis.quantity:
@@ -126,69 +126,73 @@ def check_axis(axis: Axis, cluster: Cluster) -> None:
 
 
 def _quantity_at(cluster: Cluster, key: str) -> QuantityName | None:
-    """What stands at a place of a cluster file, if it is a text with a unit."""
-    found: object = cluster.model_dump(mode="json", exclude_none=True)
-    for step in key.replace("[", ".").replace("]", "").split("."):
-        if isinstance(found, Mapping):
-            found = found.get(step)
-        elif isinstance(found, list) and step.isdigit() and int(step) < len(found):
-            found = found[int(step)]
-    return _value(found, key)[1] if isinstance(found, str) else None
+    """Return the physical quantity of the cluster field at path `key`, or None if it has no unit."""
+    node: object = cluster.model_dump(mode="json", exclude_none=True)
+    for segment in key.replace("[", ".").replace("]", "").split("."):
+        if isinstance(node, Mapping):
+            node = node.get(segment)
+        elif isinstance(node, list) and segment.isdigit() and int(segment) < len(node):
+            node = node[int(segment)]
+    return _parse_value(node, key)[1] if isinstance(node, str) else None
 
 
 def _check_key(key: str) -> None:
     known = (*RUN_KEYS, *KEYS)
-    if key in known or key.startswith(SETTING) or "." in key:
+    if key in known or key.startswith(OPTION_PREFIX) or "." in key:
         return
-    near = nearest(key, known)
-    hint = f"; did you mean {near!r}?" if near else ""
+    suggestion = nearest(key, known)
+    hint = f"; did you mean {suggestion!r}?" if suggestion else ""
     raise ConfigurationError(
         f"--vary {key!r} cannot be varied{hint}\n"
-        f"  known: {', '.join(known)}, {SETTING}OPTION, or a key of the cluster's file like topology.link.bandwidth"
+        f"  known: {', '.join(known)}, {OPTION_PREFIX}OPTION, "
+        "or a key of the cluster's file like topology.link.bandwidth"
     )
 
 
-def _range(key: str, text: str) -> Axis:
+def _parse_range(key: str, text: str) -> SweepAxis:
     ends, _, count = text.partition(":")
     low_text, _, high_text = ends.partition("..")
-    (low, one), (high, other) = _value(low_text.strip(), key), _value(high_text.strip(), key)
-    quantity = _same(key, text, [one, other])
+    (low, low_quantity), (high, high_quantity) = (
+        _parse_value(low_text.strip(), key),
+        _parse_value(high_text.strip(), key),
+    )
+    quantity = _common_quantity(key, text, [low_quantity, high_quantity])
     if isinstance(low, str) or isinstance(high, str):
         raise ConfigurationError(f"--vary {key}={text}: a range goes from a number to a number")
     if not low < high:
         raise ConfigurationError(f"--vary {key}={text}: a range rises; give the smaller value first")
-    whole = isinstance(low, int) and isinstance(high, int) and key not in KEYS
-    if not count and whole:
-        return _checked(Axis(key, _doubled(int(low), int(high)), quantity))
-    values: Sequence[Value] = _spread(float(low), float(high), _count(key, text, count))
-    if whole:
+    is_integer = isinstance(low, int) and isinstance(high, int) and key not in KEYS
+    if not count and is_integer:
+        return _validate_values(SweepAxis(key, _doubling_values(int(low), int(high)), quantity))
+    values: Sequence[AxisValue] = _spaced_values(float(low), float(high), _parse_count(key, text, count))
+    if is_integer:
         values = sorted({round(float(value)) for value in values})
-    else:  # six digits read better, and the ends are as given
+    else:  # round for readability, but keep the endpoints exact
         values = [low, *(float(f"{value:.6g}") for value in values[1:-1]), high]
-    return _checked(Axis(key, tuple(values), quantity))
+    return _validate_values(SweepAxis(key, tuple(values), quantity))
 
 
-def _count(key: str, text: str, count: str) -> int:
+def _parse_count(key: str, text: str, count: str) -> int:
     if not count:
-        return DEFAULT_VALUES
-    if not re.fullmatch(r"\s*\d{1,9}\s*", count) or not 2 <= int(count) <= MOST_VALUES:
+        return DEFAULT_NUM_VALUES
+    if not re.fullmatch(r"\s*\d{1,9}\s*", count) or not 2 <= int(count) <= MAX_NUM_VALUES:
         raise ConfigurationError(
-            f"--vary {key}={text}: {count!r} is not a valid number of values; give 2 to {MOST_VALUES}"
+            f"--vary {key}={text}: {count!r} is not a valid number of values; give 2 to {MAX_NUM_VALUES}"
         )
     return int(count)
 
 
-def _spread(low: float, high: float, count: int) -> list[float]:
-    """Values equally far apart, in logarithms where there is no zero."""
-    shares = [index / (count - 1) for index in range(1, count - 1)]
+def _spaced_values(low: float, high: float, count: int) -> list[float]:
+    """Return `count` values from `low` to `high`, log-spaced if `low` is positive and else evenly spaced."""
+    fractions = [index / (count - 1) for index in range(1, count - 1)]
     if low > 0:
-        inner = [low * math.exp(share * math.log(high / low)) for share in shares]
+        inner = [low * math.exp(fraction * math.log(high / low)) for fraction in fractions]
     else:
-        inner = [low + share * (high - low) for share in shares]
+        inner = [low + fraction * (high - low) for fraction in fractions]
     return [low, *inner, high]
 
 
-def _doubled(low: int, high: int) -> tuple[int, ...]:
+def _doubling_values(low: int, high: int) -> tuple[int, ...]:
     values, value = [], max(low, 1)
     while value < high:
         values.append(value)
@@ -196,11 +200,11 @@ def _doubled(low: int, high: int) -> tuple[int, ...]:
     return (*([low] if low < 1 else []), *values, high)
 
 
-def _value(text: str, key: str) -> tuple[Value, QuantityName | None]:
-    """A number, a quantity with its unit, or a word."""
-    for read in (whole_number, number):
+def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
+    """Parse a number, a number with a unit, or a string. Return the value and its physical quantity."""
+    for parse in (whole_number, number):
         try:
-            return read(text), None
+            return parse(text), None
         except ValueError:
             continue
     if text[:1].isdigit() or text[:1] == ".":
@@ -213,28 +217,28 @@ def _value(text: str, key: str) -> tuple[Value, QuantityName | None]:
     return text, None
 
 
-def _same(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
-    """The one quantity of all values, which is that of the key."""
-    expected = _QUANTITY.get(key)
+def _common_quantity(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
+    """Return the quantity that all values share. Raises `UnitError` if they differ or do not suit `key`."""
+    expected = _QUANTITY_BY_KEY.get(key)
     if key in KEYS or key in RUN_KEYS:
-        wrong = next((found for found in quantities if found != expected), expected)
+        wrong = next((quantity for quantity in quantities if quantity != expected), expected)
         if wrong != expected or (None in quantities and expected):
-            needs = (
+            requirement = (
                 f"a {expected} with its unit, like {QUANTITIES[expected].example!r}" if expected else "plain numbers"
             )
-            raise UnitError(f"--vary {key}={text}: {key} takes {needs}")
+            raise UnitError(f"--vary {key}={text}: {key} takes {requirement}")
     if len(set(quantities)) > 1:
         raise UnitError(f"--vary {key}={text}: the values are of different kinds")
     return quantities[0]
 
 
-def _checked(axis: Axis) -> Axis:
+def _validate_values(axis: SweepAxis) -> SweepAxis:
     if axis.key in RUN_KEYS:
-        if not (axis.whole and min(map(int, axis.values)) >= 1):
+        if not (axis.is_integer and min(map(int, axis.values)) >= 1):
             raise ConfigurationError(f"--vary {axis.key}: takes integers from 1 on")
         check_whole(f"--vary {axis.key}:", max(map(int, axis.values)), most=MOST_RANKS if axis.key == "ranks" else MOST)
-    if axis.key in KEYS and not axis.numeric:
+    if axis.key in KEYS and not axis.is_numeric:
         raise ConfigurationError(f"--vary {axis.key}: takes numbers, not {axis.values[0]!r}")
-    if axis.key in KEYS and axis.quantity is None:  # a factor may lie between whole numbers
+    if axis.key in KEYS and axis.quantity is None:  # a scale factor is continuous even if its values are integers
         return replace(axis, values=tuple(float(value) for value in axis.values))
     return axis

@@ -1,30 +1,38 @@
-"""A sweep as a table of fixed width: a row per point, samples per second of each strategy."""
+"""The terminal table of a sweep, with the throughput of each strategy at each point."""
 
 from __future__ import annotations
 
 from rich import box
 from rich.table import Table
 
-from geartrain.analysis.sweep.page import speed_text
-from geartrain.analysis.sweep.points import ONE_NODE, Swept
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.table import number
+from geartrain.analysis.sweep.grid import ONE_NODE, SweepGrid
 
-NOTE = 'Samples per second. "*": fastest that fits into memory; "!": does not fit; "-": cannot be predicted.'
-"""What the columns mean, to be printed below the table."""
+TABLE_FOOTNOTE = 'Samples per second. "*": fastest that fits into memory; "!": does not fit; "-": cannot be predicted.'
+"""Explanation of the units and symbols, printed below the table."""
 
 
-def sweep_table(swept: Swept, title: str) -> Table:
-    """All points, in order."""
+def sweep_table(grid: SweepGrid, title: str) -> Table:
+    """Return a table of samples per second with one row per point and one column per strategy."""
     table = Table(title=title, title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    for axis in swept.axes:
+    for axis in grid.axes:
         table.add_column(axis.key, justify="right", no_wrap=True)
-    for name in swept.strategies:
+    for name in grid.strategies:
         table.add_column(name, justify="right", max_width=24, overflow="fold")
-    alone = any(point.one_node for point in swept.points)
-    if alone:
+    has_baseline = any(point.one_node for point in grid.points)
+    if has_baseline:
         table.add_column(ONE_NODE, justify="right", no_wrap=True)
-    for point in swept.points:
-        cells = [axis.text(point.at[axis.key]) for axis in swept.axes]
-        for index, one in enumerate(point.predictions):
-            cells.append(speed_text(one) + (" *" if index == point.winner else ""))
-        table.add_row(*cells, *([speed_text(point.one_node)] if alone else ()))
+    for point in grid.points:
+        cells = [axis.format_value(point.coords[axis.key]) for axis in grid.axes]
+        for index, prediction in enumerate(point.predictions):
+            cells.append(format_throughput(prediction) + (" *" if index == point.winner else ""))
+        table.add_row(*cells, *([format_throughput(point.one_node)] if has_baseline else ()))
     return table
+
+
+def format_throughput(prediction: Prediction | str | None) -> str:
+    """Format samples per second, with "!" if the run does not fit into memory, or "-" if there is no prediction."""
+    if not isinstance(prediction, Prediction):
+        return "-"
+    return number(prediction.throughput) + ("" if prediction.fits else " !")

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.analysis.report.answer import as_csv
-from geartrain.analysis.report.reading import Run, read_runs, step_rows
+from geartrain.analysis.report.run_loader import SavedRun, read_runs, step_rows
 from geartrain.common.errors import ConfigurationError, UnknownName
 from geartrain.common.write import make_folder, write_together
 
@@ -67,7 +67,7 @@ def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
     return [run.name for run in runs]
 
 
-def _tracked(run: Run) -> Tracked:
+def _tracked(run: SavedRun) -> Tracked:
     assert run.folder is not None, "it has left files"
     config, summary = run.raw.get("config", {}), run.raw.get("summary", {})
     settings = {
@@ -82,7 +82,7 @@ def _tracked(run: Run) -> Tracked:
     return Tracked(run.folder.name, settings, results, list(_steps(run)))
 
 
-def _steps(run: Run) -> Iterator[Row]:
+def _steps(run: SavedRun) -> Iterator[Row]:
     assert run.folder is not None, "it has left files"
     services = {rank.get("rank") for rank in run.ranks if rank.get("role", "worker") != "worker"}
     curve = {point.step: point for point in run.curve}

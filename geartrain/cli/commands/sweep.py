@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from geartrain.analysis.report.answer import print_parts
-from geartrain.analysis.sweep.files import as_json
+from geartrain.analysis.sweep.export import as_json
 from geartrain.api.sweep import Prepared
 from geartrain.cli.output import kept, notices, print_json, results, tell, told, writing_to
 from geartrain.perf.trace.progress import silent
@@ -18,9 +18,9 @@ def sweep(asked: Prepared, out: Path | None, json: bool) -> int:
         with told(asked.num_points) if notices().is_terminal else silent() as progress:
             found = asked.run(progress)
         if json:
-            print_json(as_json(found.swept))
+            print_json(as_json(found.grid))
         else:
             print_parts(results(), found.parts())
         complete = out is None or kept(lambda: tell(f"page: {found.save(out) / 'index.html'}"))
         tell(*asked.base[0].model.report())
-    return 0 if complete and all(point.winner is not None for point in found.swept.points) else 1
+    return 0 if complete and all(point.winner is not None for point in found.grid.points) else 1

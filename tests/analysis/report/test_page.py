@@ -3,130 +3,107 @@ import json
 import re
 from base64 import b64encode
 from hashlib import sha256
-from html.parser import HTMLParser
 
 import pytest
 
 from geartrain.analysis.report.page import report_html, write_report
-from geartrain.analysis.report.reading import read_runs
+from geartrain.analysis.report.run_loader import read_runs
 from geartrain.cli import main
 from geartrain.common.errors import TaskError
 from geartrain.perf.trace.files import CHECKSUM, sealed
-from tests.analysis.report.folders import record_of, write_grid, write_run
+from tests.analysis.report.html_helpers import ParsedHtml
+from tests.analysis.report.run_folders import make_record, write_grid, write_run
 
-EVIL = 'x:note=<img src=x onerror="alert(1)">\'&</script>'
-
-
-class Page(HTMLParser):
-    """Collects tags and checks that they are closed in order."""
-
-    VOID = frozenset({"meta", "br", "img", "wbr", "link", "input"})
-
-    def __init__(self, text):
-        super().__init__()
-        self.tags, self.stack, self.texts = [], [], []
-        self.feed(text)
-        self.close()
-
-    def handle_starttag(self, tag, attrs):
-        self.tags.append((tag, dict(attrs)))
-        if tag not in self.VOID:
-            self.stack.append(tag)
-
-    def handle_startendtag(self, tag, attrs):
-        self.tags.append((tag, dict(attrs)))
-
-    def handle_endtag(self, tag):
-        assert self.stack.pop() == tag
-
-    def handle_data(self, data):
-        self.texts.append(data)
+HOSTILE_TEXT = 'x:note=<img src=x onerror="alert(1)">\'&</script>'
 
 
-@pytest.fixture
-def grid(tmp_path):
-    return write_grid(tmp_path / "grid", strategies=("synchronous", EVIL), failed=("ring",))
+@pytest.fixture(scope="module")
+def grid(tmp_path_factory):
+    return write_grid(tmp_path_factory.mktemp("grid"), strategies=("synchronous", HOSTILE_TEXT), failed=("ring",))
 
 
-def test_the_page_is_whole_and_asks_the_network_for_nothing(grid):
-    text = report_html(read_runs([grid]))
-    page = Page(text)
+@pytest.fixture(scope="module")
+def html(grid):
+    return report_html(read_runs([grid]))
+
+
+def test_page_is_well_formed_and_self_contained(html):
+    page = ParsedHtml(html)
     assert page.stack == []
-    headings = [data for data in page.texts if data in ("Result", "All runs", "Comparison", "Each run")]
-    assert headings == ["Result", "All runs", "Comparison", "Each run"]
+    headings = [data for data in page.texts if data in ("Result", "All runs", "Comparison", "Run details")]
+    assert headings == ["Result", "All runs", "Comparison", "Run details"]
     for _, attributes in page.tags:
         assert not {"src", "href", "srcset", "xlink:href"} & set(attributes)
-    assert "@import" not in text and not re.search(r"url\((?!#)", text)
-    assert not re.search(r"https?://", text)
+    assert "@import" not in html and not re.search(r"url\((?!#)", html)
+    assert not re.search(r"https?://", html)
 
 
-def test_text_of_the_user_is_text(grid):
-    text = report_html(read_runs([grid]))
-    page = Page(text)
-    assert "<img" not in text
-    assert EVIL in "".join(page.texts)
-    assert sum(tag == "script" for tag, _ in page.tags) == text.count("<script")
+def test_strategy_names_are_escaped(html):
+    page = ParsedHtml(html)
+    assert "<img" not in html
+    assert HOSTILE_TEXT in "".join(page.texts)
+    assert sum(tag == "script" for tag, _ in page.tags) == html.count("<script")
 
 
-def spoilt(value, key=None):
-    """The same with markup behind every text, but for those that say what kind of event one is."""
+def inject_markup(value, key=None):
+    """Append hostile markup to every string in a JSON value, except for trace event types."""
     if isinstance(value, dict):
-        return {name: spoilt(one, name) for name, one in value.items()}
+        return {name: inject_markup(item, name) for name, item in value.items()}
     if isinstance(value, list):
-        return [spoilt(one, key) for one in value]
-    return value + EVIL if isinstance(value, str) and key not in ("ph", "cat") else value
+        return [inject_markup(item, key) for item in value]
+    return value + HOSTILE_TEXT if isinstance(value, str) and key not in ("ph", "cat") else value
 
 
-def test_nothing_that_a_folder_says_becomes_markup(tmp_path):
-    folder = write_run(tmp_path / "run", record_of(3, lanes=True, server=True), closed_form=0.007)
+def test_every_string_in_a_run_folder_is_escaped(tmp_path):
+    folder = write_run(tmp_path / "run", make_record(3, background=True, server=True), analytical_step_time=0.007)
     run = json.loads((folder / "run.json").read_text())
-    run["link_bytes"] = {name + EVIL: carried for name, carried in run["link_bytes"].items()}
-    run["versions"] = {name + EVIL: version for name, version in run["versions"].items()}
-    run["config"][EVIL] = {EVIL: EVIL}
+    run["link_bytes"] = {name + HOSTILE_TEXT: nbytes for name, nbytes in run["link_bytes"].items()}
+    run["versions"] = {name + HOSTILE_TEXT: version for name, version in run["versions"].items()}
+    run["config"][HOSTILE_TEXT] = {HOSTILE_TEXT: HOSTILE_TEXT}
     del run[CHECKSUM]
-    (folder / "run.json").write_bytes(sealed(spoilt(run)))  # whoever writes bad files can write a checksum
-    steps = [json.dumps(spoilt(json.loads(line))) for line in (folder / "steps.jsonl").read_text().splitlines()]
+    (folder / "run.json").write_bytes(sealed(inject_markup(run)))  # an attacker can write a valid checksum
+    steps = [json.dumps(inject_markup(json.loads(line))) for line in (folder / "steps.jsonl").read_text().splitlines()]
     (folder / "steps.jsonl").write_text("\n".join(steps))
     trace = json.loads(gzip.decompress((folder / "trace.json.gz").read_bytes()))
-    (folder / "trace.json.gz").write_bytes(gzip.compress(json.dumps(spoilt(trace)).encode()))
-    text = report_html(read_runs([folder]))
-    page = Page(text)
-    assert "<img" not in text and page.stack == []
-    assert "".join(page.texts).count(EVIL) > 20
+    (folder / "trace.json.gz").write_bytes(gzip.compress(json.dumps(inject_markup(trace)).encode()))
+    html = report_html(read_runs([folder]))
+    page = ParsedHtml(html)
+    assert "<img" not in html and page.stack == []
+    assert "".join(page.texts).count(HOSTILE_TEXT) > 20
     assert not any(name.startswith("on") for _, attributes in page.tags for name in attributes)
 
 
-def test_a_page_runs_its_own_script_only(grid):
-    text = report_html(read_runs([grid]))
-    script = re.findall(r"<script>(.*?)</script>", text, re.S)
+def test_security_policy_allows_only_the_page_script(html):
+    script = re.findall(r"<script>(.*?)</script>", html, re.S)
     assert len(script) == 1
     checksum = b64encode(sha256(script[0].encode()).digest()).decode()
-    assert f"default-src 'none'; style-src 'unsafe-inline'; script-src 'sha256-{checksum}'\">" in text
+    assert f"default-src 'none'; style-src 'unsafe-inline'; script-src 'sha256-{checksum}'\">" in html
 
 
-def test_figures_and_the_reason_for_missing_ones(grid, tmp_path):
-    page = "".join(Page(report_html(read_runs([grid]))).texts)
-    for title in ("Loss against time", "Throughput against workers", "Timeline of steps 1 to 3", "Who waited for whom"):
+def test_missing_figures_are_explained(html, tmp_path):
+    page = "".join(ParsedHtml(html).texts)
+    for title in ("Loss vs. time", "Throughput vs. workers", "Timeline of steps 1 to 3", "Wait time between ranks"):
         assert title in page
-    lonely = write_run(tmp_path / "lonely", record_of(1, late=0.0))
-    (lonely / "trace.json.gz").unlink()
-    page = "".join(Page(report_html(read_runs([lonely]))).texts)
+    single_rank = write_run(tmp_path / "lonely", make_record(1, delay=0.0))
+    (single_rank / "trace.json.gz").unlink()
+    page = "".join(ParsedHtml(report_html(read_runs([single_rank]))).texts)
     assert "The folder has no readable trace." in page
     assert "No rank waited for another one." in page
     assert "No efficiency column" in page
 
 
-def test_the_same_folders_give_the_same_bytes(grid):
-    assert report_html(read_runs([grid])) == report_html(read_runs([grid]))
+def test_report_is_deterministic(grid, html):
+    assert html == report_html(read_runs([grid]))
 
 
-def test_sixty_four_ranks_stay_small(tmp_path):
+def test_report_of_64_ranks_is_under_3_mb(tmp_path):
     for i in range(4):
-        write_run(tmp_path / str(i), record_of(64, lanes=True), strategy=f"s{i}")
+        write_run(tmp_path / str(i), make_record(64, background=True), strategy=f"s{i}")
     assert len(report_html(read_runs([tmp_path]))) < 3e6
 
 
-def test_where_the_report_is_written(grid, tmp_path, monkeypatch):
+def test_write_report_chooses_the_output_path(grid, tmp_path, monkeypatch):
+    monkeypatch.setattr("geartrain.analysis.report.page.report_html", lambda runs, validations: "")
     monkeypatch.chdir(tmp_path)
     assert write_report(grid) == grid / "report.html"
     assert write_report([grid, grid / "synchronous--2"]).resolve() == tmp_path / "report.html"
@@ -136,24 +113,21 @@ def test_where_the_report_is_written(grid, tmp_path, monkeypatch):
         write_report([])
 
 
-def test_the_command(grid, tmp_path, capsys):
+def test_report_command_prints_the_path_or_an_error(grid, tmp_path, capsys):
     target = tmp_path / "page.html"
-    with pytest.raises(SystemExit) as left:
-        main(["report", str(grid), "--out", str(target)])
-    assert left.value.code == 0
+    with pytest.raises(SystemExit) as exit_info:
+        main(["report", str(grid / "synchronous--2"), "--out", str(target)])
+    assert exit_info.value.code == 0
     assert capsys.readouterr().out.strip() == str(target)
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as exit_info:
         main(["report", str(tmp_path / "nothing")])
-    assert left.value.code == 2
+    assert exit_info.value.code == 2
     assert "there is no run in" in capsys.readouterr().err.replace("\n", " ")
 
 
-def test_traces_are_what_perfetto_reads(tmp_path):
-    """Chrome's trace format: metadata names every process and thread; complete events have ts and dur in microseconds.
-
-    Those of one thread nest or follow each other, else they would be drawn wrongly or dropped.
-    """
-    folder = write_run(tmp_path, record_of(3, lanes=True, server=True))
+def test_trace_is_valid_for_perfetto(tmp_path):
+    """Perfetto needs named processes and threads, and events that nest or follow each other within a thread."""
+    folder = write_run(tmp_path, make_record(3, background=True, server=True))
     trace = json.loads(gzip.decompress((folder / "trace.json.gz").read_bytes()))
     assert trace["displayTimeUnit"] in ("ms", "ns")
     named, threads = set(), {}

@@ -1,4 +1,4 @@
-"""`--vary KEY=VALUES` as values."""
+"""Tests for parsing `--vary KEY=VALUES`."""
 
 import pytest
 
@@ -7,19 +7,19 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster import load_cluster
 
 
-def test_a_range_of_a_quantity_is_even_in_logarithms():
+def test_positive_range_is_log_spaced():
     axis = parse_vary("links.bandwidth=1Gbit/s..100Gbit/s:5")
-    assert (axis.key, axis.quantity, axis.log, axis.whole) == ("links.bandwidth", "rate", True, False)
+    assert (axis.key, axis.quantity, axis.is_log_scale, axis.is_integer) == ("links.bandwidth", "rate", True, False)
     assert axis.values == pytest.approx([1.25e8, 3.95285e8, 1.25e9, 3.95285e9, 1.25e10], rel=1e-6)
     assert (axis.values[0], axis.values[-1]) == (1.25e8, 1.25e10)
-    assert [axis.text(value) for value in axis.values[::2]] == ["1 Gbit/s", "10 Gbit/s", "100 Gbit/s"]
+    assert [axis.format_value(value) for value in axis.values[::2]] == ["1 Gbit/s", "10 Gbit/s", "100 Gbit/s"]
     assert len(parse_vary("links.bandwidth=1Gbit/s..100Gbit/s").values) == 25
 
 
-def test_a_range_from_zero_is_even():
+def test_range_from_zero_is_evenly_spaced():
     axis = parse_vary("links.latency=0us..1ms:5")
     assert axis.values == pytest.approx([0, 2.5e-4, 5e-4, 7.5e-4, 1e-3])
-    assert not axis.log
+    assert not axis.is_log_scale
 
 
 @pytest.mark.parametrize(
@@ -35,15 +35,15 @@ def test_a_range_from_zero_is_even():
         ("topology.link.bandwidth=1Gbit/s,2Gbit/s", (1.25e8, 2.5e8)),
     ],
 )
-def test_values(text, values):
-    found = parse_vary(text).values
-    assert found == (pytest.approx(values) if isinstance(values[0], float) else values)
+def test_ranges_and_lists_are_parsed(text, values):
+    parsed = parse_vary(text).values
+    assert parsed == (pytest.approx(values) if isinstance(values[0], float) else values)
 
 
-def test_a_size_as_a_strategy_reads_it():
+def test_values_are_formatted_as_strategy_options():
     axis = parse_vary("strategy.bucket_size=1MiB..4MiB:3")
-    assert [axis.setting(value) for value in axis.values] == ["1MiB", "2MiB", "4MiB"]
-    assert parse_vary("strategy.period=1..4").setting(4) == "4"
+    assert [axis.format_option(value) for value in axis.values] == ["1MiB", "2MiB", "4MiB"]
+    assert parse_vary("strategy.period=1..4").format_option(4) == "4"
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_a_size_as_a_strategy_reads_it():
         ("device.flops=fast,slow", "takes numbers"),
     ],
 )
-def test_what_cannot_be_varied(text, message):
+def test_invalid_axis_raises(text, message):
     with pytest.raises(ConfigurationError, match=message):
         parse_vary(text)
 
@@ -80,6 +80,6 @@ def test_what_cannot_be_varied(text, message):
         ("intra_node.bandwidth=1Gbit/s..2Gbit/s", "no links inside"),
     ],
 )
-def test_a_place_that_the_cluster_lacks(text, message):
+def test_unknown_cluster_field_or_wrong_unit_raises(text, message):
     with pytest.raises(ConfigurationError, match=message):
         check_axis(parse_vary(text), load_cluster("ethernet-10g"))

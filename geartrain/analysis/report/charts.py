@@ -1,0 +1,463 @@
+"""Altair charts for reports, notebooks and image files.
+
+Each chart displays itself in a notebook, and `chart.save(path)` writes it as PDF, PNG or SVG without a network.
+Altair takes about a second to import, so each function imports it on demand.
+
+Text from a run folder must only be passed as data or as a title, never as a field name or in a Vega expression.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, Literal
+
+from geartrain.perf.trace.text import time_text
+
+if TYPE_CHECKING:
+    import altair as alt
+
+WIDTH = 400
+"""Chart width in pixels. Three charts fit side by side on a desktop, and one fills a phone screen."""
+
+PALETTE = ("#0072b2", "#d55e00", "#009e73", "#b5548c", "#b87a00", "#3d9bd1", "#5a5a5a", "#7a6f00")
+"""Series colors, adapted from the colorblind-safe palette of Okabe and Ito."""
+
+GRAY = 6
+"""Index in `PALETTE` of the color for baselines."""
+
+COLORS = {
+    "text": "#1b1f24",
+    "muted": "#59636e",
+    "grid": "#e6eaee",
+    "card": "#ffffff",
+    "exposed": "#d9620a",
+    "wait": "#dccb60",
+    **{f"c{index}": color for index, color in enumerate(PALETTE)},
+}
+"""All chart colors by CSS variable name. Pages match on the values to apply dark mode, so they must be distinct."""
+
+PHASE_COLORS = {"compute": PALETTE[0], "exposed communication": COLORS["exposed"], "wait": COLORS["wait"]}
+"""Colors of the phases of a training step, in stacking order."""
+
+BEST_PREFIX = "\u2605 "
+"""Star that marks the name of the best run."""
+
+_SHAPES = ("circle", "square", "triangle-up", "diamond", "cross", "triangle-down")
+_DASHES = ([1, 0], [6, 4], [2, 3], [9, 3, 2, 3])
+_TOP_LEGEND = {"orient": "top", "direction": "horizontal", "columns": 3}  # two legends do not fit below a chart
+_WRAP_LABEL = "length(datum.label) > 44 ? [slice(datum.label, 0, 44), slice(datum.label, 44)] : datum.label"
+_MAX_TOOLTIPS = 30  # per line; each adds an SVG element to the page
+_MAX_MARKERS = 12  # a line with more points shows a marker at only some of them
+_MAX_LABEL_LENGTH = 46
+_LOG_SCALE_RATIO = 30
+_UNITS = {
+    "time": ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"), (1e-9, "ns")),
+    "size": ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B")),
+    "rate": ((1.25e11, "Tbit/s"), (1.25e8, "Gbit/s"), (1.25e5, "Mbit/s"), (125.0, "kbit/s")),
+    "count": ((1e9, "billion"), (1e6, "million"), (1e3, "thousand"), (1.0, "")),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChartAxis:
+    """A numeric chart axis.
+
+    Attributes:
+        title: Axis title without the unit.
+        quantity: "time" (values in seconds), "size" (bytes), "rate" (bytes per second) or "count" to display the
+            values in a suitable unit. Other quantities are displayed unscaled.
+        log: Whether the scale is logarithmic. Points that are not positive are then left out.
+        zero: Whether a linear scale includes zero.
+        ticks: Tick positions. Chosen automatically if empty.
+    """
+
+    title: str
+    quantity: str = "number"
+    log: bool = False
+    zero: bool = True
+    ticks: Sequence[float] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class LineSeries:
+    """One line of a line chart.
+
+    Attributes:
+        name: Legend label. Lines with the same name share a color and a legend entry.
+        points: `(x, y)` pairs. Points that are not finite are left out.
+        color: Index of the color and the marker shape. Wraps around.
+        dash: Index into solid, dashed, dotted and dash-dotted. Wraps around.
+        variant: Label for the dash pattern in a second legend, such as "4 workers". Set it on all lines or on none.
+        markers: Whether to draw point markers.
+        band: `(x, low, high)` triples of a shaded band behind the line, such as the range over seeds.
+    """
+
+    name: str
+    points: Sequence[tuple[float, float]]
+    color: int
+    dash: int = 0
+    variant: str = ""
+    markers: bool = True
+    band: Sequence[tuple[float, float, float]] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimeBar:
+    """One bar of a stacked bar chart of durations.
+
+    Attributes:
+        name: Label above the bar. Truncated if it is too long.
+        segments: Duration of each segment in seconds.
+        suffix: End of the label, never truncated.
+        estimate: Total in seconds according to the analytical model, drawn as a diamond.
+        note: Text to show instead of the total.
+        is_best: Whether to mark the label with a star.
+    """
+
+    name: str
+    segments: Sequence[float]
+    suffix: str = ""
+    estimate: float | None = None
+    note: str = ""
+    is_best: bool = False
+
+
+@dataclass(frozen=True)
+class ParityPoint:
+    """A measured and a predicted step time in seconds, both positive. `group` selects the color and the shape."""
+
+    label: str
+    measured: float
+    predicted: float
+    group: str
+    hollow: bool = False
+
+
+@dataclass(frozen=True)
+class HeatmapCell:
+    """One cell of a heatmap. `category` selects its color, and `label` is printed on it if there is space."""
+
+    column: int
+    row: int
+    label: str
+    tooltip: str
+    category: str = ""
+    opacity: float = 1.0
+
+
+def auto_axis(values: Sequence[float], title: str, quantity: str = "number") -> ChartAxis:
+    """Return a log axis if `values` are positive and span more than a factor of 30, else a linear axis from zero."""
+    log = bool(values) and 0 < _LOG_SCALE_RATIO * min(values) < max(values)
+    return ChartAxis(title=title, quantity=quantity, log=log)
+
+
+def display_unit(quantity: str, value: float) -> tuple[float, str]:
+    """Return the size and name of the most readable unit for `value`, such as `(1e-3, "ms")`."""
+    units = _UNITS.get(quantity, ((1.0, ""),))
+    return next((unit for unit in units if value >= unit[0]), units[-1])
+
+
+def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: str = "") -> alt.LayerChart:
+    """Return a line chart with a legend, and a shaded band for each series that has one."""
+
+    points, markers, bands = [], [], []
+    for index, line in enumerate(series):
+        keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.variant}
+        rows = [{**keys, "x": px, "y": py} for px, py in line.points if _is_drawable(x, px) and _is_drawable(y, py)]
+        points += rows
+        label = f"{line.name}, {line.variant}" if line.variant else line.name
+        for position, row in enumerate(rows[:: math.ceil(len(rows) / _MAX_TOOLTIPS) or 1]):
+            # Staggered markers keep identical lines distinguishable.
+            visible = line.markers and (len(rows) <= _MAX_MARKERS or position % 5 == index % 5)
+            tooltip = f"{label}\n{_format_value(x, row['x'])}\n{_format_value(y, row['y'])}"
+            markers.append(
+                {**row, "shape": _SHAPES[line.color % len(_SHAPES)], "opacity": int(visible), "tooltip": tooltip}
+            )
+        bands += [
+            {**keys, "x": px, "y": low, "y2": high}
+            for px, low, high in line.band
+            if _is_drawable(x, px) and _is_drawable(y, low) and _is_drawable(y, high)
+        ]
+
+    styles = {line.name: line.color for line in series}
+    dashes = {line.variant or line.name: line.dash for line in series}
+    has_variants = any(line.variant for line in series)
+    # A legend symbol can show either the marker or the dash pattern.
+    dashed_legend = not has_variants and len(set(dashes.values())) > 1
+    stroke_legend = {"symbolType": "stroke", "symbolSize": 600, "symbolStrokeWidth": 2}
+    dash = _category("variant" if has_variants else "name", dashes, _DASHES)
+    dash["legend"] = stroke_legend | _TOP_LEGEND if has_variants else stroke_legend if dashed_legend else None
+    shape = _unscaled("shape", "nominal") if dashed_legend else _category("name", styles, _SHAPES)
+    shared = {
+        "x": _position("x", x, [row["x"] for row in points]),
+        "y": _position("y", y, [row["y"] for row in points]),
+        "color": _category("name", styles, PALETTE) | {"legend": {"labelExpr": _WRAP_LABEL}},
+    }
+    layers = [
+        _layer(points, {"type": "line"}, detail={"field": "line"}, strokeDash=dash, **shared),
+        _layer(markers, {"type": "point", "size": 45}, shape=shape, opacity=_unscaled("opacity"), **shared),
+    ]
+    if bands:
+        area = {"type": "area", "fillOpacity": 0.2}
+        layers.insert(0, _layer(bands, area, y2={"field": "y2"}, detail={"field": "line"}, **shared))
+    return _combine(layers, title, height=200)
+
+
+def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHASE_COLORS) -> alt.LayerChart:
+    """Return horizontal stacked bars of durations. `colors` maps segment names to colors in stacking order."""
+    segments, labels, estimates = [], [], []
+    for row, bar in enumerate(bars):
+        total, full_name = sum(bar.segments), bar.name + bar.suffix
+        limit = _MAX_LABEL_LENGTH - len(bar.suffix)
+        name = bar.name if len(bar.name) <= limit else bar.name[: limit - 1] + "…"
+        label = (BEST_PREFIX if bar.is_best else "") + name + bar.suffix
+        labels.append({"row": row, "label": label, "total": bar.note or time_text(total)})
+        for phase, seconds, end in zip(colors, bar.segments, accumulate(bar.segments), strict=True):
+            if seconds > 0:
+                tooltip = f"{full_name}\n{phase}: {time_text(seconds)} ({seconds / total:.1%} of {time_text(total)})"
+                segments.append({"row": row, "phase": phase, "x": end - seconds, "x2": end, "tooltip": tooltip})
+        if bar.estimate is not None:
+            tooltip = f"{full_name}\nanalytical model: {time_text(bar.estimate)}"
+            estimates.append({"row": row, "x": bar.estimate, "source": "analytical model", "tooltip": tooltip})
+
+    totals = [max(sum(bar.segments), bar.estimate or 0.0) for bar in bars]
+    x = _position("x", ChartAxis(title="time", quantity="time"), totals)
+    y = {"field": "row", "type": "ordinal", "axis": None}
+    color = _color_map("phase", colors) | {"legend": {"direction": "horizontal"} if len(colors) > 1 else None}
+    layers = [
+        _layer(segments, {"type": "bar", "size": 15}, x=x, x2={"field": "x2"}, y=y, color=color),
+        _layer(labels, {"type": "text", "align": "left", "x": 0, "dy": -16}, y=y, text={"field": "label"}),
+        _layer(labels, {"type": "text", "align": "right", "x": "width", "dy": -16}, y=y, text={"field": "total"}),
+    ]
+    if estimates:
+        diamond = {"type": "point", "size": 130, "fill": COLORS["text"], "stroke": COLORS["card"], "opacity": 1}
+        shape = _category("source", {"analytical model": 0}, ["diamond"]) | {"legend": _TOP_LEGEND}
+        layers.append(_layer(estimates, diamond, x=x, y=y, shape=shape))
+    return _combine(layers, height=42 * len(bars))
+
+
+def bar_chart(bars: Sequence[tuple[str, float, str]], axis: ChartAxis) -> alt.LayerChart:
+    """Return a horizontal bar for each `(label, value, tooltip)`, from top to bottom."""
+    rows = [{"label": label, "x": value, "tooltip": tooltip} for label, value, tooltip in bars]
+    x = _position("x", axis, [value for _, value, _ in bars])
+    y = {"field": "label", "type": "nominal", "sort": None, "title": None}
+    return _combine([_layer(rows, {"type": "bar", "color": PALETTE[2]}, x=x, y=y)], height=18 * len(bars))
+
+
+def histogram_chart(
+    counts: Mapping[str, Mapping[int, int]], bin_width: int, colors: Mapping[str, str], x_title: str, y_title: str
+) -> alt.LayerChart:
+    """Return a stacked histogram of non-negative integers. `counts` maps each category to its counts by bin index."""
+    rows: list[dict[str, Any]] = []
+    for category, bins in counts.items():
+        for index, count in sorted(bins.items()):
+            start = index * bin_width
+            span = str(start) if bin_width == 1 else f"{start} to {start + bin_width - 1}"
+            tooltip = f"{x_title} {span}: {count:,} {category}"
+            rows.append({"x": start, "y": count, "category": category, "tooltip": tooltip})
+    domain = list(range(0, max(row["x"] for row in rows) + 1, bin_width))
+    x = {"field": "x", "type": "ordinal", "title": x_title, "scale": {"domain": domain}, "axis": {"labelAngle": 0}}
+    y = {"field": "y", "type": "quantitative", "title": y_title, "axis": {"tickMinStep": 1}}
+    return _combine([_layer(rows, {"type": "bar"}, x=x, y=y, color=_color_map("category", colors))], height=170)
+
+
+def heatmap_chart(
+    cells: Sequence[HeatmapCell],
+    *,
+    columns: Sequence[str],
+    rows: Sequence[str],
+    x_title: str,
+    y_title: str,
+    colors: Mapping[str, str] | None = None,
+) -> alt.LayerChart:
+    """Return a grid of colored cells.
+
+    Args:
+        cells: The cells to fill. Their labels may have several lines.
+        columns: Column labels from left to right.
+        rows: Row labels from top to bottom.
+        x_title: Title of the columns.
+        y_title: Title of the rows.
+        colors: Color of each category, listed in a legend. If None, all cells have the same color.
+    """
+    import altair as alt
+
+    def position(field: str, labels: Sequence[str], title: str) -> dict[str, Any]:
+        # Cells are placed by index because rounded labels can repeat.
+        axis = {"labelExpr": f"{field}_labels[datum.value]", "labelAngle": 0, "title": title}
+        axis |= {"grid": len(labels) <= 16, "tickBand": "extent", "zindex": 0}
+        return {"field": field, "type": "ordinal", "scale": {"domain": list(range(len(labels)))}, "axis": axis}
+
+    x, y = position("column", columns, x_title), position("row", rows, y_title)
+    color = _color_map("category", colors) if colors else alt.value(PALETTE[0])
+    rect = {"type": "rect", "stroke": COLORS["card"], "strokeWidth": 0.5}
+    layers = [_layer([vars(cell) for cell in cells], rect, x=x, y=y, color=color, opacity=_unscaled("opacity"))]
+    cell_width, cell_height = (WIDTH - 60) / len(columns), min(34, WIDTH / len(rows))
+    longest = max((len(line) for cell in cells for line in cell.label.splitlines()), default=0)
+    if cell_width >= 6 * longest and cell_height >= 12 * max((cell.label.count("\n") + 1 for cell in cells), default=1):
+        labels = [
+            {
+                "column": cell.column,
+                "row": cell.row,
+                "label": cell.label,
+                "fill": COLORS["card" if cell.opacity > 0.65 else "text"],
+            }
+            for cell in cells
+        ]
+        dy = -6 if any("\n" in cell.label for cell in cells) else 0
+        text = {"type": "text", "lineBreak": "\n", "fontSize": 11, "dy": dy}
+        layers.append(_layer(labels, text, x=x, y=y, text={"field": "label"}, fill=_unscaled("fill", "nominal")))
+    chart = _combine(layers, height=round(cell_height * len(rows)))
+    chart.params = [
+        alt.VariableParameter(name="column_labels", value=list(columns)),
+        alt.VariableParameter(name="row_labels", value=list(rows)),
+    ]
+    return chart
+
+
+def parity_chart(points: Sequence[ParityPoint], tolerance: float) -> alt.LayerChart:
+    """Return a log-log scatter plot of predicted against measured step time.
+
+    The diagonal is surrounded by a band in which the relative error is at most `tolerance`.
+    """
+    times = [time for point in points for time in (point.measured, point.predicted)]
+    limits = [min(times) / 1.25, max(times) * 1.25]
+    x = _position("x", ChartAxis(title="measured step time", quantity="time", log=True), limits)
+    y = _position("y", ChartAxis(title="predicted step time", quantity="time", log=True), limits)
+    domain = [limits[0] * (1 - tolerance), limits[1] * (1 + tolerance)]
+    x["scale"] = y["scale"] = {"type": "log", "domain": domain, "nice": False}
+    band = [{"x": time, "y": time * (1 - tolerance), "y2": time * (1 + tolerance)} for time in limits]
+    rows = [
+        {
+            "x": point.measured,
+            "y": point.predicted,
+            "group": point.group,
+            "opacity": int(not point.hollow),
+            "tooltip": f"{point.label}\nmeasured: {time_text(point.measured)}\npredicted: {time_text(point.predicted)}",
+        }
+        for point in sorted(points, key=lambda point: not point.hollow)  # filled markers are drawn on top
+    ]
+    groups = {group: index for index, group in enumerate(dict.fromkeys(point.group for point in points))}
+    color = _category("group", groups, PALETTE)
+    style = {"fill": color, "stroke": color, "shape": _category("group", groups, _SHAPES)}
+    layers = [
+        _layer(band, {"type": "area", "color": PALETTE[2], "opacity": 0.16}, x=x, y=y, y2={"field": "y2"}),
+        _layer([{"x": time, "y": time} for time in limits], {"type": "line", "color": COLORS["muted"]}, x=x, y=y),
+        _layer(rows, {"type": "point", "size": 60, "opacity": 1}, x=x, y=y, fillOpacity=_unscaled("opacity"), **style),
+    ]
+    return _combine(layers, height=WIDTH - 60)
+
+
+def stack_charts(charts: Mapping[str, alt.LayerChart]) -> alt.VConcatChart:
+    """Stack charts vertically, each with its key as the title and with its own legend."""
+    import altair as alt
+
+    panels = []
+    for title, chart in charts.items():
+        panel = chart.copy(deep=False)
+        panel.title, panel.config, panel.autosize = title, alt.Undefined, alt.Undefined
+        panels.append(panel)
+    stacked: alt.VConcatChart = alt.vconcat(*panels, config=_theme()).resolve_scale(
+        color="independent", shape="independent", strokeDash="independent"
+    )
+    return stacked
+
+
+def _layer(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any], **encoding: Any) -> alt.Chart:
+    """Return a chart with one mark type. A "tooltip" field also becomes the ARIA label, which pages show on hover."""
+    import altair as alt
+
+    has_tooltips = bool(rows) and "tooltip" in rows[0]
+    if has_tooltips:
+        encoding |= {"tooltip": {"field": "tooltip"}, "description": {"field": "tooltip"}}
+    # `Chart.encode` matches each channel against the schema, which would double the time to build a report.
+    channels = alt.FacetedEncoding()
+    for name, definition in encoding.items():
+        channels[name] = definition
+    properties: dict[str, Any] = {"mark": {**mark, "aria": has_tooltips}, "encoding": channels}
+    return alt.Chart({"values": list(rows)}, **properties)
+
+
+def _combine(layers: Sequence[alt.Chart], title: str = "", *, height: int) -> alt.LayerChart:
+    """Overlay `layers` and apply the theme. `height` is that of the plot area in pixels."""
+    import altair as alt
+
+    return alt.LayerChart(
+        layer=list(layers),
+        title=title or alt.Undefined,
+        width=WIDTH,
+        height=height,
+        autosize={"type": "fit-x", "contains": "padding"},
+        config=_theme(),
+    )
+
+
+def _theme() -> dict[str, Any]:
+    muted = COLORS["muted"]
+    labels = {"labelColor": muted, "titleColor": muted, "labelFontSize": 12, "titleFontSize": 12}
+    lines = dict.fromkeys(("gridColor", "domainColor", "tickColor"), COLORS["grid"])
+    return {
+        "background": COLORS["card"],
+        "view": {"stroke": None},
+        "title": {"color": COLORS["text"], "anchor": "start"},
+        "text": {"color": COLORS["text"], "fontSize": 12},
+        "axis": {**labels, **lines, "labelOverlap": True, "labelSeparation": 6},
+        "legend": {
+            **labels,
+            "orient": "bottom",
+            "direction": "vertical",
+            "offset": 8,
+            "columnPadding": 26,  # leaves space for a wider fallback font
+            "labelLimit": WIDTH - 90,
+            "symbolLimit": 0,
+            "symbolOpacity": 1,
+            "symbolBaseStrokeColor": muted,
+        },
+    }
+
+
+def _position(field: str, axis: ChartAxis, values: Iterable[float]) -> dict[str, Any]:
+    """Return the encoding of a numeric axis. The data stays in SI units, and only the tick labels are scaled."""
+    values = list(values)
+    factor, unit = display_unit(axis.quantity, max(values, default=0.0))
+    title = axis.title + (f" ({unit})" if unit else "") + (", log scale" if axis.log else "")
+    guide: dict[str, Any] = {"title": title, "tickCount": 5, "labelExpr": f"format(datum.value / {factor}, ',.6~r')"}
+    ticks = list(axis.ticks) or (_log_ticks(min(values), max(values), factor) if axis.log and values else [])
+    if ticks:
+        guide["values"] = ticks
+        del guide["tickCount"]
+    scale = {"type": "log", "nice": False, "padding": 8} if axis.log and values else {"zero": axis.zero}
+    return {"field": field, "type": "quantitative", "scale": scale, "axis": guide}
+
+
+def _log_ticks(low: float, high: float, unit: float) -> list[float]:
+    """Return ticks that are round in the display unit. Vega's own are round in bytes, which is wrong for Gbit/s."""
+    powers = range(math.floor(math.log10(low / unit)), math.ceil(math.log10(high / unit)) + 1)
+    ticks = [digit * 10.0**power * unit for power in powers for digit in ((1,) if high > 300 * low else (1, 2, 5))]
+    return ticks if high > 5 * low else []
+
+
+def _category(field: str, indices: Mapping[str, int], choices: Sequence[Any]) -> dict[str, Any]:
+    """Return an encoding that assigns `choices[indices[value]]` to each value of `field`."""
+    scale = {"domain": list(indices), "range": [choices[index % len(choices)] for index in indices.values()]}
+    return {"field": field, "type": "nominal", "scale": scale, "title": None}
+
+
+def _color_map(field: str, colors: Mapping[str, str]) -> dict[str, Any]:
+    return _category(field, {name: index for index, name in enumerate(colors)}, list(colors.values()))
+
+
+def _unscaled(field: str, data_type: Literal["quantitative", "nominal"] = "quantitative") -> dict[str, Any]:
+    return {"field": field, "type": data_type, "scale": None}
+
+
+def _is_drawable(axis: ChartAxis, value: float) -> bool:
+    return math.isfinite(value) and (value > 0 or not axis.log)
+
+
+def _format_value(axis: ChartAxis, value: float) -> str:
+    factor, unit = display_unit(axis.quantity, abs(value))
+    return f"{axis.title}: {value / factor:.5g} {unit}".rstrip()

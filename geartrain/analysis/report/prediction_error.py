@@ -1,0 +1,178 @@
+"""Compute prediction errors from a saved validation, or from runs of one configuration on two engines.
+
+error of a phase = (predicted - measured) / measured step time
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from geartrain.analysis.report.run_loader import VALIDATION_FILE, JsonObject, SavedRun, read_json
+from geartrain.analysis.report.run_pairs import PHASES, STEP_TIME, RunPair, pair_runs
+from geartrain.analysis.report.summary import format_workers
+from geartrain.common.errors import TaskError
+
+FORMAT_VERSION = 1
+"""Supported format version of validation.json."""
+
+_PHASE_JSON_KEYS = dict(zip(PHASES, ("step_time", "compute", "exposed_communication", "wait"), strict=True))
+
+
+@dataclass(frozen=True, kw_only=True)
+class PredictionCheck:
+    """The predicted and measured times of one configuration.
+
+    Attributes:
+        name: Label of the configuration.
+        predicted, measured: Seconds per step, by phase.
+        untrusted_reason: Why the measurement reflects the host's load more than the network, or None if it is
+            trustworthy.
+        pair: The two runs, if their folders exist.
+    """
+
+    name: str
+    strategy: str
+    predicted: Mapping[str, float]
+    measured: Mapping[str, float]
+    untrusted_reason: str | None = None
+    pair: RunPair | None = None
+
+    def error(self, phase: str = STEP_TIME) -> float:
+        """Return the signed prediction error of `phase` as a fraction of the measured step time."""
+        return (self.predicted[phase] - self.measured[phase]) / self.measured[STEP_TIME]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SavedValidationSection:
+    """One section of validation.json: a table, notes, and the numbers of new and known missed thresholds."""
+
+    name: str
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[Any]]
+    notes: Sequence[str]
+    missed: int
+    known_misses: int = 0
+    checks: Sequence[PredictionCheck] = ()
+
+    @property
+    def total_misses(self) -> int:
+        """The number of missed thresholds, including known misses."""
+        return self.missed + self.known_misses
+
+
+@dataclass(frozen=True)
+class SavedValidation:
+    """The output of `geartrain validate --out`, loaded from its folder."""
+
+    folder: Path
+    missed: int
+    sections: Sequence[SavedValidationSection]
+
+    @property
+    def run_folders(self) -> set[Path]:
+        """The resolved folders of the runs that this validation compares."""
+        pairs = (check.pair for section in self.sections for check in section.checks if check.pair)
+        return {run.folder.resolve() for pair in pairs for run in (pair.predicted, pair.measured) if run.folder}
+
+
+def read_validations(folders: Sequence[Path], runs: Sequence[SavedRun]) -> list[SavedValidation]:
+    """Load validation.json from each folder that has one, and link its entries to `runs`.
+
+    Raises:
+        TaskError: If a file is malformed or has another format version.
+    """
+    by_folder = {run.folder.resolve(): run for run in runs if run.folder}
+    return [_read_validation(folder, by_folder) for folder in folders if (folder / VALIDATION_FILE).is_file()]
+
+
+def _read_validation(folder: Path, runs: Mapping[Path, SavedRun]) -> SavedValidation:
+    path = folder / VALIDATION_FILE
+    content = read_json(path)
+    try:
+        if content["format"] != FORMAT_VERSION:
+            raise ValueError(f"it has format {content['format']!r}, expected {FORMAT_VERSION}")
+        sections = [
+            SavedValidationSection(
+                name=name,
+                title=section["title"],
+                columns=section["columns"],
+                rows=section["rows"],
+                notes=section["notes"],
+                missed=section["missed"],
+                known_misses=section.get("known", 0),
+                checks=list(_parse_checks(section["details"].get("cells", ()), folder, runs)),
+            )
+            for name, section in content["sections"].items()
+        ]
+        return SavedValidation(folder, content["missed"], sections)
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise TaskError(
+            f"{str(path)!r} is not a validation result by this version: {error!r}\n  run `geartrain validate` again"
+        ) from error
+
+
+def _parse_checks(
+    entries: Sequence[JsonObject], folder: Path, runs: Mapping[Path, SavedRun]
+) -> Iterator[PredictionCheck]:
+    """Yield the entries that have both a prediction and a measurement. The section's notes list the rest."""
+    for entry in entries:
+        predicted, measured = entry["simulated"], entry["measured"]
+        if not predicted or not measured or not measured["step_time"]:
+            continue
+        name_parts = [
+            entry["task"],
+            entry["strategy"],
+            entry["cluster"],
+            format_workers(entry["workers"]),
+            entry["grid"],
+        ]
+        yield PredictionCheck(
+            name=", ".join(name_parts),
+            strategy=entry["strategy"],
+            predicted={phase: predicted[key] for phase, key in _PHASE_JSON_KEYS.items()},
+            measured={phase: measured[key] for phase, key in _PHASE_JSON_KEYS.items()},
+            untrusted_reason=None if entry["trustworthy"] else str(entry["why_not"] or "not trustworthy"),
+            pair=_find_pair(entry.get("folders") or {}, folder, runs),
+        )
+
+
+def _find_pair(folders: JsonObject, root: Path, runs: Mapping[Path, SavedRun]) -> RunPair | None:
+    matches = [
+        runs.get((root / folders[kind]).resolve()) if folders.get(kind) else None for kind in ("simulated", "measured")
+    ]
+    return RunPair(matches[0], matches[1]) if matches[0] and matches[1] else None
+
+
+def checks_from_runs(runs: Sequence[SavedRun]) -> list[PredictionCheck]:
+    """Return a check for each simulated and measured pair among `runs`. The host's load is not known."""
+    engines = {pair.measured.engine for pair in pair_runs(runs)}
+    return [
+        PredictionCheck(
+            name=pair.name + (f", {pair.measured.engine}" if len(engines) > 1 else ""),
+            strategy=pair.measured.strategy,
+            predicted={phase: times[0] for phase, times in pair.phase_times().items()},
+            measured={phase: times[1] for phase, times in pair.phase_times().items()},
+            pair=pair,
+        )
+        for pair in pair_runs(runs)
+    ]
+
+
+def trusted_checks(checks: Sequence[PredictionCheck]) -> list[PredictionCheck]:
+    """Return the checks whose measurements were not limited by the host."""
+    return [check for check in checks if check.untrusted_reason is None]
+
+
+def median_error(checks: Sequence[PredictionCheck], phase: str) -> float:
+    """Return the median absolute error of `phase` as a fraction of the step time."""
+    return statistics.median(abs(check.error(phase)) for check in checks)
+
+
+def worst_check(checks: Sequence[PredictionCheck], phase: str) -> PredictionCheck:
+    """Return the check with the largest absolute error in `phase`."""
+    return max(checks, key=lambda check: abs(check.error(phase)))

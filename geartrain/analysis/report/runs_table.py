@@ -1,0 +1,120 @@
+"""The report's table of all runs: the main columns, and a second, collapsed table with the other columns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from geartrain.analysis.report.charts import BEST_PREFIX
+from geartrain.analysis.report.glossary import COLUMNS
+from geartrain.analysis.report.ranking import best_runs, sort_best_first
+from geartrain.analysis.report.run_loader import SavedRun
+from geartrain.analysis.report.summary import format_count, format_workers
+from geartrain.analysis.report.views import CellView, RowView, TableView
+from geartrain.common.units import format_size
+from geartrain.perf.trace.text import time_text
+
+_Column = tuple[str, Callable[[SavedRun], str | None]]
+"""A column heading, and a function that returns a run's formatted value or None if it has none."""
+
+_MAX_EXPANDED_ROWS = 12
+
+_SETUP_COLUMNS: tuple[_Column, ...] = (
+    ("engine", lambda run: run.engine or None),
+    ("cluster", lambda run: run.cluster or None),
+)
+_COMPRESSION_COLUMNS: tuple[_Column, ...] = (
+    ("codec", lambda run: _format(run.codec, time_text)),
+    ("in flight", lambda run: _format(run.in_flight, time_text)),
+    ("hidden comm.", lambda run: _format(run.hidden, time_text)),
+    ("residual memory", lambda run: _format(run.residual_bytes, format_size)),
+)
+_EXTRA_COLUMNS: tuple[_Column, ...] = (
+    ("samples per\u00a0s", lambda run: _format(run.throughput, format_count)),
+    ("messages", lambda run: _format(run.messages, "{:.4g}".format)),
+    ("analytical model", lambda run: _format(run.analytical_step_time, time_text)),
+    ("difference", lambda run: _format(run.analytical_deviation, "{:+z.1%}".format)),
+)
+_EMPTY_COLUMN_REASONS = {
+    "efficiency": "there was no run with one worker",
+    "analytical model": "none was recorded",
+    "final loss": "workloads do not train",
+}
+
+
+@dataclass(frozen=True)
+class RunsTableView:
+    """Content of the report's "All runs" section.
+
+    Attributes:
+        main: Table of the most important columns.
+        extra: Table of the other columns.
+        failures: Names of the failed runs, by error message.
+        definitions: Definition of each column, by heading.
+    """
+
+    main: TableView
+    extra: TableView
+    failures: Mapping[str, Sequence[str]]
+    definitions: Mapping[str, str]
+
+    @property
+    def is_collapsed(self) -> bool:
+        """Whether the main table is too long to be expanded by default."""
+        return len(self.main.rows) > _MAX_EXPANDED_ROWS
+
+
+def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
+    """Return tables with one row per run. The best run of each group comes first and has a star."""
+    ordered, best = sort_best_first(runs), best_runs(runs)
+    main, extra = _select_columns(runs)
+    failures: dict[str, list[str]] = {}
+    for run in runs:
+        if run.error:
+            failures.setdefault(run.error, []).append(f"{run.strategy} on {run.cluster}, {format_workers(run.workers)}")
+    definitions = {name: COLUMNS[name] for name, _ in main + extra if name in COLUMNS}
+    return RunsTableView(_build_table(main, ordered, best), _build_table(extra, ordered, best), failures, definitions)
+
+
+def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Column]]:
+    """Return the columns that follow the strategy in the main table and in the extra table."""
+    varying = [(name, getter) for name, getter in _SETUP_COLUMNS if len(set(map(getter, runs))) > 1]
+    constant = [column for column in _SETUP_COLUMNS if column not in varying]
+    identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
+    metric_name = next((run.metric_name for run in runs if run.metric is not None), "metric")
+    main: list[_Column] = [
+        ("step time", lambda run: _format(run.step_time, time_text)),
+        ("compute", lambda run: _format_phase(run.compute, run)),
+        ("exposed comm.", lambda run: _format_phase(run.exposed, run)),
+        ("wait", lambda run: _format_phase(run.wait, run)),
+        ("efficiency", lambda run: _format(run.efficiency, "{:.1%}".format)),
+        ("sent per worker", lambda run: _format(run.bytes_sent, format_size)),
+        ("final loss", lambda run: _format(run.final_loss, "{:.4f}".format)),
+        (metric_name, lambda run: _format(run.metric, "{:.4f}".format)),
+        ("time to target", lambda run: _format(run.time_to_target, time_text)),
+    ]
+    compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
+    return identifying + main, [*identifying, *compression, *_EXTRA_COLUMNS, *constant]
+
+
+def _build_table(columns: Sequence[_Column], runs: Sequence[SavedRun], best: Sequence[SavedRun]) -> TableView:
+    """Return a table without the empty columns, with a footnote that explains why they are empty."""
+    filled = [(name, getter) for name, getter in columns if any(map(getter, runs))]
+    classes = {name: None if name in dict(_SETUP_COLUMNS) else "numeric" for name, _ in filled}
+    headers = [CellView("strategy"), *(CellView(name, classes[name], COLUMNS.get(name)) for name, _ in filled)]
+    rows = []
+    for run in runs:
+        is_best = any(run is other for other in best)
+        cells = [CellView((BEST_PREFIX if is_best else "") + run.strategy)]
+        cells += [CellView(getter(run) or "–", classes[name]) for name, getter in filled]
+        rows.append(RowView(cells, "failed" if run.error else "best" if is_best else None))
+    empty = [name for name, _ in columns if name not in classes and name in _EMPTY_COLUMN_REASONS]
+    return TableView(headers, rows, " ".join(f"No {name} column: {_EMPTY_COLUMN_REASONS[name]}." for name in empty))
+
+
+def _format(value: float | None, formatter: Callable[[float], str]) -> str | None:
+    return None if value is None else formatter(value)
+
+
+def _format_phase(seconds: float, run: SavedRun) -> str | None:
+    return None if run.step_time is None else time_text(seconds)

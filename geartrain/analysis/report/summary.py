@@ -1,0 +1,208 @@
+"""Generate the report's summary text: the fastest strategy, why the others are slower, and the bottleneck."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from geartrain.analysis.report.run_loader import SavedRun
+from geartrain.common.units import format_size
+from geartrain.perf.trace.text import time_text
+
+_TIE_TOLERANCE = 0.05
+"""Relative difference below which two speeds or traffic volumes count as equal."""
+
+_MAX_NAMED_STRATEGIES = 3
+
+_BOTTLENECK_FRACTION = 0.5
+"""Fraction of the step time above which a phase counts as the bottleneck."""
+
+
+@dataclass(frozen=True)
+class RunGroup:
+    """Runs that are comparable because they share the task or workload, the cluster and the engine."""
+
+    title: str
+    runs: list[SavedRun]
+
+    @property
+    def timed_runs(self) -> list[SavedRun]:
+        """The runs that recorded a step time."""
+        return [run for run in self.runs if run.step_time]
+
+    @property
+    def completed_runs(self) -> list[SavedRun]:
+        """The runs that recorded a step time and finished without an error."""
+        return [run for run in self.timed_runs if not run.error]
+
+    @property
+    def runs_at_target(self) -> list[SavedRun]:
+        """The runs that reached the target loss or metric."""
+        return [run for run in self.timed_runs if run.time_to_target is not None]
+
+
+def group_runs(runs: Sequence[SavedRun]) -> list[RunGroup]:
+    """Group runs by task or workload, cluster and engine, in order of first appearance."""
+    groups: dict[tuple[str, str, str], list[SavedRun]] = {}
+    for run in runs:
+        groups.setdefault((run.subject, run.cluster, run.engine), []).append(run)
+    # A run without files has no task name, so it joins a group with the same cluster and engine.
+    for key in [key for key in groups if not key[0]]:
+        matching_key = next((other for other in groups if other[0] and other[1:] == key[1:]), None)
+        if matching_key:
+            groups[matching_key] += groups.pop(key)
+    field_varies = [len({key[i] for key in groups}) > 1 for i in range(3)]
+    run_groups = []
+    for (subject, cluster, engine), members in groups.items():
+        title_parts = [
+            part for part, varies in zip((subject, cluster, engine), field_varies, strict=True) if varies and part
+        ]
+        run_groups.append(RunGroup(", ".join(title_parts), members))
+    return run_groups
+
+
+def report_title(runs: Sequence[SavedRun]) -> str:
+    """Return a title that names the tasks, clusters and engines of `runs`."""
+    subjects, clusters, engines = (
+        ", ".join(dict.fromkeys(getattr(run, name) for run in runs if getattr(run, name)))
+        for name in ("subject", "cluster", "engine")
+    )
+    virtual = any(run.raw.get("virtual") for run in runs)
+    clock = " (virtual time)" if virtual and "," not in engines else ""
+    return f"{subjects or 'a run'} on {clusters or 'unknown machines'}, {engines or 'unknown'} engine{clock}"
+
+
+def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
+    """Return summary sentences for each group of comparable runs, the most important first.
+
+    Sentences about all runs are appended to the last group.
+    """
+    paragraphs = [_summarize_group(group) for group in group_runs(runs) if group.completed_runs] or [
+        ["No run finished, so there is nothing to compare."]
+    ]
+    paragraphs[-1] += [sentence for sentence in (_describe_failures(runs), _describe_model_error(runs)) if sentence]
+    return paragraphs
+
+
+def _summarize_group(group: RunGroup) -> list[str]:
+    """Describe the first run to reach the target, and the fastest run with the most workers."""
+    max_workers = max(run.workers for run in group.completed_runs)
+    candidates = sorted((run for run in group.completed_runs if run.workers == max_workers), key=time_per_sample)
+    fastest, cluster_label = candidates[0], group.title or candidates[0].cluster or "this machine"
+    setup, speed = (
+        f"on {cluster_label} with {format_workers(max_workers)}",
+        f"{time_text(fastest.step_time or 0.0)} per step" + _throughput_suffix(fastest),
+    )
+    tied = [run for run in candidates[1:] if time_per_sample(run) < (1 + _TIE_TOLERANCE) * time_per_sample(fastest)]
+    slower = [run for run in candidates[1:] if run not in tied]
+    if len(candidates) == 1:
+        sentences = [f"{fastest.strategy} {setup}: {speed}."]
+    else:
+        sentences = [f"{fastest.strategy} is fastest {setup}: {speed}."]
+    if tied:
+        names = ", ".join(run.strategy for run in tied[:_MAX_NAMED_STRATEGIES])
+        names += f" and {len(tied) - _MAX_NAMED_STRATEGIES} more" if len(tied) > _MAX_NAMED_STRATEGIES else ""
+        sentences.append(f"About as fast: {names}.")
+    if not group.runs_at_target and any(run.has_target for run in group.completed_runs):
+        sentences.append("No run reached the target.")
+    for run in slower[:1] + slower[1:][-1:]:
+        sentences.append(_describe_slowdown(fastest, run))
+    return [*_describe_time_to_target(group, cluster_label), *sentences, _describe_bottleneck(fastest)]
+
+
+def _describe_time_to_target(group: RunGroup, cluster_label: str) -> list[str]:
+    """Return a sentence on the first run to reach the target, or an empty list if none did."""
+    if not group.runs_at_target:
+        return []
+    best = min(group.runs_at_target, key=lambda run: run.time_to_target or 0.0)
+    return [
+        f"{best.strategy} reaches the target first on {cluster_label}: after {time_text(best.time_to_target or 0.0)}, "
+        f"with {format_workers(best.workers)}. {len(group.runs_at_target)} of {len(group.runs)} runs reach it."
+    ]
+
+
+def time_per_sample(run: SavedRun) -> float:
+    """Return the seconds per sample, or the seconds per step if the batch size is unknown."""
+    return 1 / run.throughput if run.throughput else run.step_time or float("inf")
+
+
+def _throughput_suffix(run: SavedRun) -> str:
+    return f" ({format_count(run.throughput)} samples per second)" if run.throughput else ""
+
+
+def format_count(value: float) -> str:
+    """Format a number with three significant digits, or from 100 up as an integer with commas."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def format_workers(count: int) -> str:
+    """Format a worker count, such as "1 worker" or "4 workers"."""
+    return "1 worker" if count == 1 else f"{count} workers"
+
+
+def _describe_slowdown(fastest: SavedRun, other: SavedRun) -> str:
+    """Describe how much slower `other` is than `fastest`, and which phase accounts for most of the gap."""
+    ratio = time_per_sample(other) / time_per_sample(fastest)
+    sentence = f"{other.strategy} takes {ratio:.3g} times as long"
+    difference = (other.step_time or 0.0) - (fastest.step_time or 0.0)
+    if difference <= 0:  # the batch sizes differ, so only the time per sample is comparable
+        return sentence + " for a sample."
+    extra_time = {
+        "compute": other.compute - fastest.compute,
+        "exposed communication": other.exposed - fastest.exposed,
+        "wait": other.wait - fastest.wait,
+    }
+    phase = max(extra_time, key=lambda name: extra_time[name])
+    sentence += f". Of the additional {time_text(difference)}, {min(extra_time[phase] / difference, 1):.0%} is {phase}"
+    if (
+        phase != "compute"
+        and fastest.max_bytes_sent
+        and other.max_bytes_sent
+        and other.max_bytes_sent > (1 + _TIE_TOLERANCE) * fastest.max_bytes_sent
+    ):
+        sent = f"{format_size(other.max_bytes_sent)} per step instead of {format_size(fastest.max_bytes_sent)}"
+        return f"{sentence}; its busiest rank sends {sent}."
+    if (
+        phase != "compute"
+        and fastest.messages
+        and other.messages
+        and other.messages > (1 + _TIE_TOLERANCE) * fastest.messages
+    ):
+        return f"{sentence}; a worker sends {other.messages:.4g} messages per step instead of {fastest.messages:.4g}."
+    return sentence + "."
+
+
+def _describe_bottleneck(run: SavedRun) -> str:
+    step_time = run.step_time or 1.0
+    phase_times = {
+        "exposed communication": run.exposed,
+        "compute": run.compute,
+        "wait": run.wait,
+    }
+    phase = max(phase_times, key=lambda name: phase_times[name])
+    fraction = phase_times[phase] / step_time
+    rest = ", ".join(f"{name} {seconds / step_time:.1%}" for name, seconds in phase_times.items() if name != phase)
+    if fraction > _BOTTLENECK_FRACTION:
+        return f"The bottleneck of {run.strategy} is {phase}: {fraction:.1%} of its step ({rest})."
+    return f"{run.strategy} has no single bottleneck: {phase} {fraction:.1%}, {rest}."
+
+
+def _describe_failures(runs: Sequence[SavedRun]) -> str:
+    failed = [run for run in runs if run.error]
+    if not failed:
+        return ""
+    counts = Counter(run.strategy for run in failed)
+    names = ", ".join(name if count == 1 else f"{name} ({count} times)" for name, count in counts.items())
+    return f"{len(failed)} of {len(runs)} runs failed or ended early: {names}. The errors are below the table."
+
+
+def _describe_model_error(runs: Sequence[SavedRun]) -> str:
+    deviations = [(abs(run.analytical_deviation), run) for run in runs if run.analytical_deviation is not None]
+    if not deviations:
+        return ""
+    worst, run = max(deviations, key=lambda pair: pair[0])
+    if worst < 0.0005:
+        return "All step times are within 0.05 % of their analytical models."
+    name = f"{run.strategy}, {run.engine}, {run.cluster}, {format_workers(run.workers)}"
+    return f"Step times differ from their analytical models by at most {worst:.1%} ({name})."

@@ -1,0 +1,117 @@
+"""Figures of a sweep: curves along the first axis, and a map of the fastest strategy over two axes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from string import ascii_uppercase
+
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.report.charts import (
+    COLORS,
+    GRAY,
+    PALETTE,
+    ChartAxis,
+    HeatmapCell,
+    LineSeries,
+    auto_axis,
+    heatmap_chart,
+    line_chart,
+)
+from geartrain.analysis.report.views import FigureView
+from geartrain.analysis.sweep.grid import ONE_NODE, SweepGrid, SweepPoint
+
+MAX_PLOTTED_SLICES = 4
+"""Maximum number of values of the second axis that get their own charts."""
+
+_THROUGHPUT_CAPTION = "Higher is better. The dashed line is a single node with the same batch size per device."
+_EXPOSED_CAPTION = "Fraction of the step in which the slowest worker waits for data in flight."
+_MAP_CAPTION = (
+    "Color and letter show the fastest strategy, or one node if that is faster than all nodes together. "
+    '"!": does not fit into memory.'
+)
+
+
+def curve_figures(grid: SweepGrid) -> list[FigureView]:
+    """Return figures of throughput and exposed communication along the first axis, if that axis is numeric."""
+    axis = grid.axes[0]
+    if not axis.is_numeric:
+        return []
+    slices = list(grid.slices())
+    if len(slices) > MAX_PLOTTED_SLICES:
+        stride = (len(slices) - 1) / (MAX_PLOTTED_SLICES - 1)
+        slices = [slices[round(index * stride)] for index in range(MAX_PLOTTED_SLICES)]
+    x = ChartAxis(title=axis.key, quantity=axis.quantity or "number", log=axis.is_log_scale, zero=False)
+    figures = []
+    for fixed, points in slices:
+        suffix = "".join(f", {other.key} {other.format_value(fixed[other.key])}" for other in grid.axes[1:])
+        throughput = _strategy_series(grid, points, lambda prediction: prediction.throughput)
+        baseline = [(float(point.coords[axis.key]), point.one_node.throughput) for point in points if point.one_node]
+        if baseline:
+            throughput.append(LineSeries(name=ONE_NODE, points=baseline, color=GRAY, dash=1, markers=False))
+        exposed = _strategy_series(grid, points, _exposed_percent)
+        for title, caption, y_title, series in (
+            ("Samples per second", _THROUGHPUT_CAPTION, "samples per second", throughput),
+            ("Exposed communication", _EXPOSED_CAPTION, "% of the step", exposed),
+        ):
+            if series:
+                y = auto_axis([value for line in series for _, value in line.points], y_title)
+                figures.append(FigureView(title + suffix, caption, line_chart(series, x, y)))
+    return figures
+
+
+def _exposed_percent(prediction: Prediction) -> float:
+    return 100 * prediction.exposed_communication / prediction.step_time
+
+
+def _strategy_series(
+    grid: SweepGrid, points: Sequence[SweepPoint], metric: Callable[[Prediction], float]
+) -> list[LineSeries]:
+    series = []
+    for index, name in enumerate(grid.strategies):
+        values = [
+            (float(point.coords[grid.axes[0].key]), metric(prediction))
+            for point in points
+            if isinstance(prediction := point.predictions[index], Prediction)
+        ]
+        if values:
+            series.append(LineSeries(name=name, points=values, color=index))
+    return series
+
+
+def winner_map_figure(grid: SweepGrid) -> FigureView | None:
+    """Return a heatmap of the fastest strategy at each point, or None if the sweep has only one axis."""
+    if len(grid.axes) != 2:
+        return None
+    x, y = grid.axes
+    columns = {value: index for index, value in enumerate(x.values)}
+    rows = {value: index for index, value in enumerate(reversed(y.values))}
+    cells, colors = [], {}
+    for point in grid.points:
+        name, letter, color, fits = _winner_style(grid, point)
+        category = f"{letter}: {name}"
+        colors[category] = color
+        location = "; ".join(f"{axis.key} {axis.format_value(point.coords[axis.key])}" for axis in grid.axes)
+        tooltip = f"{location}: {name}" + ("" if fits else " (does not fit into memory)")
+        label = letter if fits else letter + "!"
+        cells.append(HeatmapCell(columns[point.coords[x.key]], rows[point.coords[y.key]], label, tooltip, category))
+    chart = heatmap_chart(
+        cells,
+        columns=[x.format_value(value) for value in columns],
+        rows=[y.format_value(value) for value in rows],
+        x_title=x.key,
+        y_title=y.key,
+        colors=dict(sorted(colors.items())),
+    )
+    return FigureView("Fastest strategy", _MAP_CAPTION, chart)
+
+
+def _winner_style(grid: SweepGrid, point: SweepPoint) -> tuple[str, str, str, bool]:
+    """Return the name, letter and color of the fastest choice at `point`, and whether it fits into memory."""
+    index = point.winner
+    if index is None:
+        return "no prediction", "-", COLORS["grid"], True
+    best = point.predictions[index]
+    assert isinstance(best, Prediction), "a winner has a prediction"
+    if point.one_node and point.one_node.throughput > best.throughput:
+        return ONE_NODE, "1", PALETTE[GRAY], point.one_node.fits
+    return grid.strategies[index], ascii_uppercase[index % 26], PALETTE[index % len(PALETTE)], best.fits

@@ -1,0 +1,158 @@
+"""The grid of a sweep: a prediction for every strategy at every combination of axis values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import product
+
+from geartrain.analysis.predict.change import changed
+from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.words import one_node
+from geartrain.analysis.sweep.axis import OPTION_PREFIX, AxisValue, SweepAxis
+from geartrain.common.errors import GeartrainError
+from geartrain.training.core.strategy_parse import build, written
+
+ONE_NODE = "one node"
+"""Name of the single-node baseline in tables and charts."""
+
+PredictFn = Callable[[Question], Prediction]
+
+
+@dataclass(frozen=True)
+class SweepPoint:
+    """The predictions at one combination of axis values.
+
+    Attributes:
+        coords: The value of each axis, by key.
+        predictions: For each strategy, its prediction or an error message.
+        one_node: Prediction for a single node with the same batch size per device. None if the run already uses only
+            one node.
+    """
+
+    coords: Mapping[str, AxisValue]
+    predictions: tuple[Prediction | str, ...]
+    one_node: Prediction | None = None
+
+    @property
+    def winner(self) -> int | None:
+        """Index of the fastest strategy, preferring those that fit into memory. None if all predictions failed."""
+        valid = [
+            (prediction, index)
+            for index, prediction in enumerate(self.predictions)
+            if isinstance(prediction, Prediction)
+        ]
+        fitting = [(prediction, index) for prediction, index in valid if prediction.fits] or valid
+        return min(fitting, key=lambda pair: pair[0].step_time)[1] if fitting else None
+
+
+@dataclass(frozen=True)
+class Crossover:
+    """An axis value at which one strategy, or the single-node baseline, overtakes another.
+
+    Attributes:
+        key: Key of the axis.
+        value: Position on the axis. On an integer axis, the first value at which `after` is faster.
+        before: Name of the faster one below `value`.
+        after: Name of the faster one above `value`.
+        fixed: The value of the other axis, by key.
+    """
+
+    key: str
+    value: float
+    before: str
+    after: str
+    fixed: Mapping[str, AxisValue] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class SweepGrid:
+    """All points of a sweep, sorted by the first axis and then the second, with crossovers and warnings."""
+
+    axes: tuple[SweepAxis, ...]
+    strategies: tuple[str, ...]
+    points: tuple[SweepPoint, ...]
+    crossovers: tuple[Crossover, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    def slices(self) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
+        """Yield each value of the second axis, by key, together with the points along the first axis."""
+        if len(self.axes) == 1:
+            yield {}, list(self.points)
+            return
+        other = self.axes[1]
+        for value in other.values:
+            yield {other.key: value}, [point for point in self.points if point.coords[other.key] == value]
+
+
+def evaluate_grid(
+    base_specs: Sequence[Question],
+    axes: Sequence[SweepAxis],
+    *,
+    predict_fn: PredictFn,
+    weak_scaling: bool,
+    on_point_done: Callable[[], None],
+) -> SweepGrid:
+    """Predict every strategy at every point, without crossovers or warnings. See `run_sweep` for the arguments."""
+    points = []
+    for values in product(*(axis.values for axis in axes)):
+        coords = {axis.key: value for axis, value in zip(axes, values, strict=True)}
+        points.append(_evaluate_point(base_specs, axes, coords, predict_fn, weak_scaling))
+        on_point_done()
+    return SweepGrid(tuple(axes), tuple(str(spec.strategy) for spec in base_specs), tuple(points))
+
+
+def apply_coords(
+    spec: Question, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], weak_scaling: bool
+) -> Question:
+    """Return `spec` with all axis values applied. Ranks come first, because the global batch depends on them."""
+    for axis in sorted(axes, key=lambda axis: axis.key != "ranks"):
+        spec = _apply_value(spec, axis, coords[axis.key], weak_scaling)
+    return spec
+
+
+def _apply_value(spec: Question, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> Question:
+    """Return `spec` with one axis value applied. A strategy that lacks a swept option is left unchanged."""
+    if axis.key == "ranks":
+        batch = spec.batch * int(value) // spec.ranks if weak_scaling else spec.batch
+        return replace(spec, ranks=int(value), batch=batch)
+    if axis.key == "batch":
+        return replace(spec, batch=int(value))
+    if axis.key == "batch_per_worker":
+        return replace(spec, batch=int(value) * spec.ranks)
+    if axis.key.startswith(OPTION_PREFIX):
+        return _apply_option(spec, axis, value)
+    return replace(spec, cluster=changed(spec.cluster, axis.key, value))
+
+
+def _apply_option(spec: Question, axis: SweepAxis, value: AxisValue) -> Question:
+    name, options = axis.key.removeprefix(OPTION_PREFIX), written(spec.strategy)
+    if name not in options:
+        return spec
+    return replace(spec, strategy=build(type(spec.strategy), {**options, name: axis.format_option(value)}))
+
+
+def _evaluate_point(
+    base_specs: Sequence[Question],
+    axes: Sequence[SweepAxis],
+    coords: Mapping[str, AxisValue],
+    predict_fn: PredictFn,
+    weak_scaling: bool,
+) -> SweepPoint:
+    predictions: list[Prediction | str] = []
+    baseline: Prediction | None = None
+    for spec in base_specs:
+        try:
+            point_spec = apply_coords(spec, axes, coords, weak_scaling)
+            predictions.append(predict_fn(point_spec))
+            baseline = baseline or _predict_one_node(point_spec)
+        except GeartrainError as error:
+            predictions.append(str(error))
+    return SweepPoint(coords, tuple(predictions), baseline)
+
+
+def _predict_one_node(spec: Question) -> Prediction | None:
+    baseline_spec = one_node(spec)
+    return predict(baseline_spec) if baseline_spec else None

@@ -1,0 +1,68 @@
+"""The result object that `geartrain.sweep` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.report.answer import Answer, Line, Part
+from geartrain.analysis.sweep.export import export_files
+from geartrain.analysis.sweep.grid import SweepGrid
+from geartrain.analysis.sweep.page import sweep_html
+from geartrain.analysis.sweep.summary import summarize_sweep
+from geartrain.analysis.sweep.table import TABLE_FOOTNOTE, sweep_table
+
+MAX_PRINTED_ROWS = 60
+"""Maximum number of points for which the table is printed. The saved files always have all points."""
+
+
+@dataclass(frozen=True, repr=False)
+class Sweep(Answer):
+    """The result of a parameter sweep.
+
+    Attributes:
+        grid: The predictions at all points, the crossover points and the warnings.
+        title: Names of the workload and the cluster.
+        setup: Sentence that describes the cluster, the batch size and the estimator.
+        estimator: "analytical model" or "simulated".
+    """
+
+    grid: SweepGrid
+    title: str
+    setup: str
+    estimator: str
+
+    def parts(self) -> Iterator[Part]:
+        """Yield the throughput table, the summary, the warnings and the errors."""
+        if len(self.grid.points) <= MAX_PRINTED_ROWS:
+            yield sweep_table(self.grid, f"{self.title}, {self.estimator}")
+            yield Line(TABLE_FOOTNOTE, "dim")
+        yield from (Line(line[:1].upper() + line[1:]) for line in summarize_sweep(self.grid))
+        yield from (Line(f"note: {line}", "yellow") for line in self.grid.warnings)
+        yield from (Line(line, "red") for line in dict.fromkeys(self._error_messages()))
+
+    def _error_messages(self) -> list[str]:
+        """Return the error message of each failed prediction, prefixed with its strategy."""
+        return [
+            f"{name}: {prediction}"
+            for point in self.grid.points
+            for name, prediction in zip(self.grid.strategies, point.predictions, strict=True)
+            if isinstance(prediction, str)
+        ]
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return one dictionary per point and strategy, with the swept values and the prediction."""
+        return [
+            {**point.coords, **prediction.records()[0], "wins": index == point.winner}
+            for point in self.grid.points
+            for index, prediction in enumerate(point.predictions)
+            if isinstance(prediction, Prediction)
+        ]
+
+    def files(self) -> Mapping[str, bytes]:
+        return export_files(self.grid, self.title, self.setup)
+
+    def page(self) -> str:
+        return sweep_html(self.grid, self.title, self.setup)

@@ -1,0 +1,80 @@
+"""Generate a sweep's summary text: the fastest strategy in each range, and the break-even with a single node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+
+from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
+from geartrain.analysis.sweep.grid import ONE_NODE, Crossover, SweepGrid, SweepPoint
+
+MAX_SUMMARIZED_SLICES = 6
+"""If the second axis has more values than this, only the first, middle and last are summarized."""
+
+
+def summarize_sweep(grid: SweepGrid) -> list[str]:
+    """Return sentences on the fastest strategies along the first axis and their break-even with a single node."""
+    slices = list(grid.slices())
+    shown = slices if len(slices) <= MAX_SUMMARIZED_SLICES else [slices[0], slices[len(slices) // 2], slices[-1]]
+    return [sentence for fixed, points in shown for sentence in _summarize_slice(grid, fixed, points)]
+
+
+def _summarize_slice(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Sequence[SweepPoint]) -> Iterator[str]:
+    axis = grid.axes[0]
+    prefix = "".join(f"At {other.key} {other.format_value(fixed[other.key])}: " for other in grid.axes[1:])
+    crossovers = [crossover for crossover in grid.crossovers if crossover.fixed == fixed]
+    yield prefix + _describe_winners(
+        grid,
+        axis,
+        points,
+        [crossover for crossover in crossovers if ONE_NODE not in (crossover.before, crossover.after)],
+    )
+    break_evens = [crossover for crossover in crossovers if ONE_NODE in (crossover.before, crossover.after)]
+    if break_evens:
+        clauses = ", ".join(
+            f"{_strategy_name(crossover)} at {axis.key} {axis.format_value(_as_axis_value(axis, crossover.value))}"
+            for crossover in break_evens
+        )
+        yield f"{prefix}break-even with one node: {clauses}."
+
+
+def _describe_winners(
+    grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint], crossovers: Sequence[Crossover]
+) -> str:
+    winners = [winner for winner, _ in groupby(points, key=lambda point: point.winner)]
+    if winners == [None]:
+        return "nothing could be predicted."
+    names = ["nothing that can be predicted" if index is None else grid.strategies[index] for index in winners]
+    if len(winners) == 1:
+        return f"fastest at every value of {axis.key}: {names[0]}."
+    if len(crossovers) != len(winners) - 1:  # string axes and failed predictions have no crossovers
+        clauses = [f"{name} at {axis.format_value(value)}" for name, value in _winner_by_value(grid, axis, points)]
+        return f"fastest: {', '.join(clauses)}."
+    clauses = [f"{names[0]} up to {axis.key} {axis.format_value(_as_axis_value(axis, crossovers[0].value))}"]
+    clauses += [
+        f"{name} up to {axis.format_value(_as_axis_value(axis, crossover.value))}"
+        for name, crossover in zip(names[1:], crossovers[1:], strict=False)
+    ]
+    return f"fastest: {', '.join(clauses)}, {names[-1]} beyond."
+
+
+def _winner_by_value(grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint]) -> Iterator[tuple[str, AxisValue]]:
+    for point in points:
+        name = "nothing" if point.winner is None else grid.strategies[point.winner]
+        yield name, point.coords[axis.key]
+
+
+def _strategy_name(crossover: Crossover) -> str:
+    return crossover.after if crossover.before == ONE_NODE else crossover.before
+
+
+def _as_axis_value(axis: SweepAxis, position: float) -> AxisValue:
+    return int(position) if axis.is_integer else position
+
+
+def describe_crossover(grid: SweepGrid, crossover: Crossover) -> str:
+    """Return a sentence such as "ranks 16: dear is faster below, synchronous above"."""
+    axis = grid.axes[0]
+    suffix = "".join(f", {other.key} {other.format_value(crossover.fixed[other.key])}" for other in grid.axes[1:])
+    position = f"{axis.key} {axis.format_value(_as_axis_value(axis, crossover.value))}{suffix}"
+    return f"{position}: {crossover.before} is faster below, {crossover.after} above"
