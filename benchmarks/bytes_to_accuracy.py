@@ -21,16 +21,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.errors import NotFinite
+from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batch, Batches
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
 
 RATES = (4.0, 2.0, 1.0, 0.5, 0.25, 0.125)
 SEEDS = (0, 1, 2)
@@ -69,7 +69,7 @@ class PlainDigits(Digits):
         )
 
 
-class _OfOneSite(DealtBatches):
+class _OfOneSite(ShardedBatches):
     """Samples of one site among some that count alike."""
 
     def __init__(self, *data: Tensor, sites: int, **given: int) -> None:
@@ -135,18 +135,18 @@ STUDIES = {
 
 def run(study: Study, method: str, rate: float, seed: int) -> dict[str, Any]:
     """One run, until the accuracy is reached or the steps are over."""
-    training = Training(
+    training = Trainer(
         strategy=parse(method),
         task=PlainDigits(hidden_size=study.hidden, rate=rate, own=study.own),
         steps=study.steps,
         batch=study.batch,
         seed=seed,
-        targets=Targets(metric=study.accuracy),
+        targets=StoppingTargets(metric=study.accuracy),
     )
     found: dict[str, Any] = {"method": method, "rate": rate, "seed": seed, "seconds": None}
     try:
         record = SimulatedEngine(ROOFLINE).run(training, load_cluster(study.cluster), workers=study.workers, seed=seed)
-    except NotFinite:
+    except NonFiniteLossError:
         return found
     first, logs = record.results[0], record.logs
     last = first["evaluations"][-1]

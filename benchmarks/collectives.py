@@ -14,7 +14,7 @@ import os
 from dataclasses import dataclass
 
 from geartrain.common.units import format_size, parse_size
-from geartrain.distributed.collectives.choice import Choice, measure
+from geartrain.distributed.collectives.autotune import AlgorithmTimings, benchmark_collectives
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster import load_cluster
 from geartrain.training.core.context import Context
@@ -29,11 +29,11 @@ class Measure:
     sizes: tuple[int, ...]
     repeats: int
 
-    def __call__(self, ctx: Context) -> Choice:
-        return measure(ctx, KINDS, self.sizes, repeats=self.repeats)
+    def __call__(self, ctx: Context) -> AlgorithmTimings:
+        return benchmark_collectives(ctx, KINDS, self.sizes, repeats=self.repeats)
 
 
-def show(choice: Choice, ranks: int) -> None:
+def show(choice: AlgorithmTimings, ranks: int) -> None:
     for kind, sizes in choice.seconds.items():
         names = list(next(iter(sizes.values())))
         print(f"\n### {kind}, {ranks} ranks (ms)\n")

@@ -27,7 +27,7 @@ from synchronous_vs_ddp import Fixed, Mlp
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
-from geartrain.common.torch_compat import enter_group
+from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.recording_group import RecordingGroup
 from geartrain.models.tracing.tracer import task_workload
@@ -36,7 +36,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.powersgd import LowRankExchange, PowerSGD
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import GradientAttachment
+from geartrain.training.core.hooks import GradientSyncHooks
 from geartrain.training.core.task_worker import TaskWorker
 
 RANK, BUCKET = 2, 25 * 2**20
@@ -55,7 +55,7 @@ class Turns:
         task, batches = Mlp(), Fixed(ctx.rank, ctx.num_workers)
         assert isinstance(ctx.workers, RecordingGroup)
         plain = ctx.workers.inner
-        enter_group(plain, "plain", "gloo", range(ctx.num_workers))
+        add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ddp = nn.parallel.DistributedDataParallel(
             task.model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
         )
@@ -63,7 +63,7 @@ class Turns:
         ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
         optimizer = task.optimizer(ddp.parameters())
         ours = PowerSGD(rank=RANK, bucket_size=BUCKET).bind(ctx, task)
-        assert isinstance(ours, TaskWorker) and isinstance(ours.attachment, GradientAttachment)
+        assert isinstance(ours, TaskWorker) and isinstance(ours.step_hooks, GradientSyncHooks)
 
         def their_step() -> float:
             optimizer.zero_grad()
@@ -79,10 +79,10 @@ class Turns:
 
         for _ in range(2):  # dense, as the hook wants it
             their_step()
-        exchange = ours.attachment.exchange
+        exchange = ours.step_hooks.exchange
         assert isinstance(exchange, LowRankExchange) and len(exchange.buckets) == 1
-        state.q_memory_dict[0] = exchange.buckets[0].second.clone()
-        state.p_memory_dict[0] = torch.empty(exchange.buckets[0].num_p)
+        state.q_memory_dict[0] = exchange.buckets[0].q_buffer.clone()
+        state.p_memory_dict[0] = torch.empty(exchange.buckets[0].p_numel)
         alike = {"model": ddp.module.state_dict(), "optimizer": optimizer.state_dict()}
         ours.load_state_dict({**ours.state_dict(), **copy.deepcopy(alike)})
         seconds: tuple[list[float], list[float]] = ([], [])

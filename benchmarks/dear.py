@@ -23,19 +23,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.common.units import format_time, parse_rate, parse_size
+from geartrain.common.units import format_time, parse_bandwidth, parse_size
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.capture.accounting import charge
-from geartrain.perf.cluster import Cluster, Device, NodeGroup, Placement, Star, Wire
-from geartrain.perf.compute.compute import Roofline, Work
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Placement, Star
+from geartrain.perf.compute.compute import OpCost, Roofline
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import MeanStep, mean_step
-from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Batch, Batches, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 BAR, FACTOR, BUSY = 0.60, 5.0, 0.80
 FLOPS = 1e9  # of the device: a gigaflop is a second
@@ -47,12 +47,12 @@ class _Layer(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, signal: Tensor, weight: Tensor, seconds: float) -> Tensor:
         ctx.shape, ctx.seconds = weight.shape, seconds
-        charge(Work("forward", flop=seconds * FLOPS, nbytes=0))
+        charge(OpCost("forward", flop=seconds * FLOPS, nbytes=0))
         return signal.clone()
 
     @staticmethod
     def backward(ctx: Any, *outputs: Any) -> tuple[Tensor, Tensor, None]:
-        charge(Work("backward", flop=2 * ctx.seconds * FLOPS, nbytes=0))
+        charge(OpCost("backward", flop=2 * ctx.seconds * FLOPS, nbytes=0))
         return outputs[0], outputs[0].new_ones(ctx.shape), None
 
 
@@ -97,12 +97,12 @@ class Alike(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         numbers = torch.ones(num_workers)
-        return DealtBatches(numbers, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(numbers, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
 def cluster(workers: int, rate: float, mtu: int) -> Cluster:
     device = Device(name="slept", flops={"fp32": FLOPS}, memory=1 << 34, memory_bandwidth=1e13, source="chosen")
-    wire = Wire(bandwidth=rate, latency=50e-6, mtu=mtu)
+    wire = LinkSpec(bandwidth=rate, latency=50e-6, mtu=mtu)
     nodes = (NodeGroup(count=workers, device=device),)
     return Cluster(name="bench", source="chosen", nodes=nodes, topology=Star(link=wire))
 
@@ -110,7 +110,7 @@ def cluster(workers: int, rate: float, mtu: int) -> Cluster:
 def balanced(machines: Cluster, workers: int, modules: int, size: int) -> tuple[Alike, float]:
     """Modules of so many bytes that compute as long as their all-reduces take on the wires; seconds of all of them."""
     place = Placement(machines, workers)
-    goodput = min(place.rate(rank, (rank + 1) % workers) for rank in range(workers))
+    goodput = min(place.bandwidth(rank, (rank + 1) % workers) for rank in range(workers))
     term = 2 * (workers - 1) / workers * size / goodput
     return Alike(modules, size // 4, term / 3), modules * term
 
@@ -127,10 +127,10 @@ def small_all_reduces(ctx: Context) -> float:
 
 def measured(text: str, task: Alike, machines: Cluster, workers: int, steps: int) -> tuple[MeanStep, MeanStep, float]:
     """The mean step emulated and simulated, and how busy the host was."""
-    training = Training(strategy=parse(text), task=task, steps=steps, batch=workers, evaluate=False)
+    training = Trainer(strategy=parse(text), task=task, steps=steps, batch=workers, evaluate=False)
     record = EmulatedEngine(Roofline()).run(training, machines, workers=workers)
     simulated = SimulatedEngine(Roofline()).run(training, machines, workers=workers, meta=True)
-    steps_of = mean_step(split(record)), mean_step(split(simulated))
+    steps_of = mean_step(break_down_run(record)), mean_step(break_down_run(simulated))
     assert steps_of[0] is not None and steps_of[1] is not None, "the run has steps"
     return steps_of[0], steps_of[1], float(record.emulation["host_busy"])
 
@@ -146,7 +146,7 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=5)
     options = parser.parse_args()
     workers, size = options.workers, parse_size(options.size)
-    machines = cluster(workers, parse_rate(options.rate), options.mtu)
+    machines = cluster(workers, parse_bandwidth(options.rate), options.mtu)
     task, step = balanced(machines, workers, options.modules, size)
     small = EmulatedEngine(Roofline()).run(small_all_reduces, machines, workers=workers).results[0]
     print(f"{workers} workers, {options.modules} modules of {options.size}, {options.rate}")

@@ -7,7 +7,7 @@ Predicted, and held against the median step of real runs, of which nothing is fi
     curves only      kernels by class, as `measure_profile` finds them on grids of shapes
     + operations     every distinct operation of the step, measured alone (`measure_operations`); the step is never run
 
-All processes are told to keep memory that they have been given (`KEPT`). By itself glibc's allocator gives blocks of
+All processes are told to keep memory that they have been given (`NUM_CHECKPOINTS_KEPT`). By itself glibc's allocator gives blocks of
 some megabytes back in one process and not in the next, from what happens to lie beside them: a step of packages-text
 then has 1,330 page faults or none, and takes 4.5 or 3.4 ms.
 
@@ -45,29 +45,29 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.analysis.calibration.contention import TimeSharing, shared
-from geartrain.analysis.calibration.effort import QUICK, USUAL
+from geartrain.analysis.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
+from geartrain.analysis.calibration.contention import ContentionBenchmark, fit_contention
 from geartrain.analysis.calibration.kernels import measure_profile
-from geartrain.analysis.calibration.operations import measure_operations, quietest
+from geartrain.analysis.calibration.op_benchmark import measure_operations, merge_fastest
 from geartrain.analysis.calibration.overheads import PHASES
 from geartrain.analysis.calibration.quiet_host import QuietHost
-from geartrain.analysis.calibration.recording import Recorded, record_step
-from geartrain.analysis.predict.closed import predict
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.calibration.recording import RecordedStep, record_step
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.resnet import resnet18
 from geartrain.perf.cluster import local_cluster
 from geartrain.perf.cluster.measured import Measurements
-from geartrain.perf.compute.profile import Profile, Profiled
-from geartrain.perf.compute.table import Table
+from geartrain.perf.compute.profile import DeviceProfile, ProfiledCompute
+from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Batch, Batches, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 BARS = {1: (0.08, 0.15), 2: (0.10, 0.20), 4: (0.10, 0.20)}
 SIMULATED = 3  # steps, of which the first is left out
@@ -103,7 +103,7 @@ class ResNet18(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         pictures, labels = torch.rand(2 * batch, 3, 224, 224), torch.randint(1000, (2 * batch,))
-        return DealtBatches(pictures, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(pictures, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
 class Tied(nn.Sequential):
@@ -138,7 +138,7 @@ class GPT2Small(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         tokens = torch.randint(50_257, (2 * batch, LENGTH + 1))
-        return DealtBatches(tokens[:, :-1], tokens[:, 1:], rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(tokens[:, :-1], tokens[:, 1:], rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
 def seeded(seed: int, make: Callable[[], nn.Module]) -> nn.Module:
@@ -182,9 +182,9 @@ CASES: Mapping[str, Case] = {
 }
 
 
-def training(case: Case, ranks: int, steps: int) -> Training:
+def training(case: Case, ranks: int, steps: int) -> Trainer:
     strategy = parse("single" if ranks == 1 else "synchronous")
-    return Training(strategy=strategy, task=case.task(), steps=steps, batch=case.batch * ranks, evaluate=False)
+    return Trainer(strategy=strategy, task=case.task(), steps=steps, batch=case.batch * ranks, evaluate=False)
 
 
 # --- parts, each in a process of its own ---------------------------------------------------------------------------
@@ -197,7 +197,7 @@ class Timed:
     The first step of several trainings waits until the host is still, or each step of a single one, which are long.
     """
 
-    training: Training
+    training: Trainer
     trainings: int
 
     def __call__(self, ctx: Context) -> list[list[tuple[float, float]]]:
@@ -252,7 +252,7 @@ def quietest_turn(steps: Sequence[float]) -> float:
 
 def profile_part(asked: dict[str, Any]) -> dict[str, Any]:
     """The profile of curves, saved; its errors."""
-    effort = QUICK if asked["quick"] else USUAL
+    effort = QUICK_BUDGET if asked["quick"] else DEFAULT_BUDGET
     device = torch.device(asked["device"])
     found = measure_profile(device, effort, name="here", stage=lambda what: nullcontext(), clock=clock_of(asked))
     found.save(asked["profile"])
@@ -261,9 +261,9 @@ def profile_part(asked: dict[str, Any]) -> dict[str, Any]:
 
 def shared_part(asked: dict[str, Any]) -> dict[str, Any]:
     """The curve of all-reduces of so many processes, and what they take from each other."""
-    ranks, program = asked["ranks"], TimeSharing(QUICK if asked["quick"] else USUAL)
+    ranks, program = asked["ranks"], ContentionBenchmark(QUICK_BUDGET if asked["quick"] else DEFAULT_BUDGET)
     results = RealEngine(device=asked["device"]).run(program, local_cluster(), workers=ranks).results
-    sharing, curves = shared(results)
+    sharing, curves = fit_contention(results)
     measured = Measurements(ranks=ranks, backend="gloo", curves=curves, contention=(sharing,))
     return {"measured": measured.model_dump(exclude_none=True)}
 
@@ -271,24 +271,26 @@ def shared_part(asked: dict[str, Any]) -> dict[str, Any]:
 def predicted_part(asked: dict[str, Any]) -> dict[str, Any]:
     """Step times by curves alone, and with single operations, for each number of ranks."""
     case, measured = CASES[asked["case"]], {int(ranks): one for ranks, one in asked["measured"].items()}
-    rough = Profile.load(asked["profile"])
+    rough = DeviceProfile.load(asked["profile"])
     ranks = [ranks for ranks in asked["all_ranks"] if ranks <= case.most_ranks]
     steps = case.warm_up + case.steps // 2 if case.numbers else SIMULATED  # how many zeros there are half way
-    recorded = {each: record_step(training(case, each, 1), each, numbers=case.numbers, steps=steps) for each in ranks}
-    table = quietest([measured_table(asked, [*recorded.values()]) for _ in range(1 if asked["quick"] else TABLES)])
+    recorded = {
+        each: record_step(training(case, each, 1), each, real_tensors=case.numbers, steps=steps) for each in ranks
+    }
+    table = merge_fastest([measured_table(asked, [*recorded.values()]) for _ in range(1 if asked["quick"] else TABLES)])
     fine = replace(rough, table=table)
     return {
         str(each): {
             "curves": step_seconds(case, each, rough, measured),
             "operations": step_seconds(case, each, fine, measured),
-            "left out": table.what.partition("; ")[2],
+            "left out": table.description.partition("; ")[2],
             "by phase": by_phase(recorded[each], fine),
         }
         for each in ranks
     }
 
 
-def measured_table(asked: dict[str, Any], recorded: Sequence[Recorded]) -> Table:
+def measured_table(asked: dict[str, Any], recorded: Sequence[RecordedStep]) -> TimingTable:
     return measure_operations(
         recorded,
         repeats=5 if asked["quick"] else 15,
@@ -298,28 +300,28 @@ def measured_table(asked: dict[str, Any], recorded: Sequence[Recorded]) -> Table
     )
 
 
-def step_seconds(case: Case, ranks: int, profile: Profile, measured: Mapping[int, dict[str, Any]]) -> float:
+def step_seconds(case: Case, ranks: int, profile: DeviceProfile, measured: Mapping[int, dict[str, Any]]) -> float:
     """What `geartrain predict --task` says of a step."""
     cluster = local_cluster()
     if ranks in measured:
         cluster = cluster.model_copy(update={"measured": Measurements.model_validate(measured[ranks])})
-    asked = Question(
+    asked = RunSpec(
         workload=task_workload(case.task()),
         cluster=cluster,
         strategy=training(case, ranks, 1).strategy,
         ranks=ranks,
         batch=case.batch * ranks,
-        model=Profiled(profile),
+        compute_model=ProfiledCompute(profile),
     )
     return predict(asked).step_time
 
 
-def by_phase(recorded: Recorded, profile: Profile) -> dict[str, float]:
+def by_phase(recorded: RecordedStep, profile: DeviceProfile) -> dict[str, float]:
     """Sums of the operations alone, without overheads."""
     entries = profile.table.entries if profile.table else {}
     sums = dict.fromkeys(PHASES, 0.0)
     for call in recorded.step:
-        sums[call.phase] += entries[call.work.key].seconds if call.work.key in entries else 0.0
+        sums[call.phase] += entries[call.cost.key].seconds if call.cost.key in entries else 0.0
     return dict(sums)
 
 

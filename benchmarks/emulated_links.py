@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from geartrain.distributed.collectives.ring import ring_all_reduce
 from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.perf.cluster import Cluster, Device, Matrix, NodeGroup, Star, Wire
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, Matrix, NodeGroup, Star
 from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.trace.log import RunRecord
 from geartrain.training.core.context import Context
@@ -89,7 +89,7 @@ def slowest(record: RunRecord) -> list[float]:
 def rates() -> None:
     for mtu in ("1500 B", "9000 B"):
         for rate in (50e6, 100e6, 400e6, 1e9, 2.5e9, 10e9):
-            wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=mtu)
+            wire = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=mtu)
             size = int(min(rate / 8 * 0.5, 200e6))
             record = EmulatedEngine().run(Stream(size), cluster(Star(link=wire)), workers=2)
             line(f"stream, {rate / 1e6:g} Mbit/s, mtu {mtu}", size / wire.goodput, record.results[1], record)
@@ -98,7 +98,7 @@ def rates() -> None:
 def delays() -> None:
     for latency in (200e-6, 500e-6, 1e-3, 5e-3, 20e-3):
         record = EmulatedEngine().run(
-            nothing, cluster(Star(link=Wire(bandwidth="1 Gbit/s", latency=latency))), workers=2
+            nothing, cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency=latency))), workers=2
         )
         (ping,) = record.emulation["delay"]["pings"]
         print(
@@ -107,7 +107,7 @@ def delays() -> None:
             flush=True,
         )
     for rate in (400e6, 1e9, 2.5e9):
-        wire = Wire(bandwidth=rate / 8, latency="1 ms")
+        wire = LinkSpec(bandwidth=rate / 8, latency="1 ms")
         size = int(rate / 8 * 0.5)
         record = EmulatedEngine().run(Stream(size), cluster(Star(link=wire)), workers=2)
         line(f"stream through the relay, {rate / 1e6:g} Mbit/s, 1 ms", size / wire.goodput, record.results[1], record)
@@ -119,10 +119,10 @@ def collectives() -> None:
     for workers, rate, megabytes in cases:
         for own in (False, True):
             for mtu in ("1500 B", "9000 B"):
-                wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=mtu)
+                wire = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=mtu)
                 size = megabytes * 1_000_000
                 record = EmulatedEngine().run(AllReduce(size, own), cluster(Star(link=wire)), workers=workers)
-                plan = plan_collective("all_reduce", workers, size, element=4, algorithm="ring")
+                plan = plan_collective("all_reduce", workers, size, element_size=4, algorithm="ring")
                 whose = "own ring" if own else "gloo"
                 name = f"{whose} all-reduce {megabytes} MB, {workers} at {rate / 1e6:g} Mbit/s, mtu {mtu}"
                 line(name, plan.time(0.0, wire.goodput), slowest(record), record)
@@ -134,7 +134,7 @@ def start() -> None:
         for _ in range(4):
             begun = time.monotonic()
             EmulatedEngine().run(
-                nothing, cluster(Star(link=Wire(bandwidth="1 Gbit/s", latency="0 s"))), workers=workers
+                nothing, cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="0 s"))), workers=workers
             )
             took.append(time.monotonic() - begun)
         print(f"{workers} nodes, whole run of nothing: first {took[0]:.2f} s, then {min(took[1:]):.2f} s", flush=True)

@@ -18,12 +18,12 @@ from typing import Any
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.compute import Constant
+from geartrain.perf.compute.compute import ConstantCompute
 from geartrain.perf.trace.log import RunRecord
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batch, Batches
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
 
 BAR = 240.0
 """Seconds for a run."""
@@ -59,11 +59,11 @@ class Own(Batches):
 
 def run(strategy: str, workers: int, steps: int) -> RunRecord:
     """One run; a kernel takes 10 us, so that a gradient lasts about as long as an exchange on 10 Gbit/s."""
-    targets = Targets(evaluate_every=steps // 2)
-    main = Training(
+    targets = StoppingTargets(evaluate_every=steps // 2)
+    main = Trainer(
         strategy=parse(strategy), task=Streams(), steps=steps, batch=workers, targets=targets, evaluate=False
     )
-    return SimulatedEngine(Constant(10e-6)).run(main, load_cluster("ethernet-10g"), workers=workers)
+    return SimulatedEngine(ConstantCompute(10e-6)).run(main, load_cluster("ethernet-10g"), workers=workers)
 
 
 def history(record: RunRecord) -> bytes:

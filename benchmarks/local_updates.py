@@ -34,18 +34,18 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
-from geartrain.common.torch_compat import enter_group
-from geartrain.common.units import parse_rate
+from geartrain.common.torch_compat import add_group_to_world
+from geartrain.common.units import parse_bandwidth
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.recording_group import RecordingGroup
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.split import split
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Batch, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 PERIOD, SWITCH = 4, 8
 BAR, LOSS_BAR, EXPOSED_BAR = 1.05, 1e-5, 0.1
@@ -193,7 +193,7 @@ class Turns:
         batches = Drawn(ctx.rank, ctx.num_workers)
         assert isinstance(ctx.workers, RecordingGroup)
         plain = ctx.workers.inner  # others' run on gloo itself, where nothing is recorded
-        enter_group(plain, "plain", "gloo", range(ctx.num_workers))
+        add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ways = (lambda: worker.step(batches).loss, self.theirs(ctx, plain))
         seconds: tuple[list[float], list[float]] = ([], [])
         losses: tuple[list[float], list[float]] = ([], [])
@@ -227,16 +227,16 @@ def exposed(workers: int, steps: int) -> int:
 
     40 MiB of gradients on 200 Mbit/s; a step computes, which is slept, as long as its all-reduce takes.
     """
-    machines = cluster(workers, parse_rate("200 Mbit/s"), mtu=9000)
+    machines = cluster(workers, parse_bandwidth("200 Mbit/s"), mtu=9000)
     task, seconds = balanced(machines, workers, modules=20, size=2 << 20)
     small = EmulatedEngine(Roofline()).run(small_all_reduces, machines, workers=workers).results[0]
     print(f"a step computes and carries bytes for {seconds:.2f} s each, {seconds / small:.0f} times a small all-reduce")
     believed, reference, missed = seconds >= FACTOR * small, 0.0, False
     for text in ("synchronous", "dasgd:period=4,delay=2", "cocod_sgd:period=4"):
-        training = Training(strategy=parse(text), task=task, steps=steps, batch=workers, evaluate=False)
+        training = Trainer(strategy=parse(text), task=task, steps=steps, batch=workers, evaluate=False)
         record = EmulatedEngine(Roofline()).run(training, machines, workers=workers)
         # The first round of the delayed ones has nothing to wait for.
-        shares = [step.shares for rank in split(record).ranks for step in rank.steps[4:]]
+        shares = [step.times for rank in break_down_run(record).ranks for step in rank.steps[4:]]
         still = statistics.mean(share.exposed_communication for share in shares)
         reference, busy = reference or still, float(record.emulation["host_busy"])
         high = text != "synchronous" and still > EXPOSED_BAR * reference

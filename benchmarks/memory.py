@@ -31,16 +31,16 @@ from geartrain.models.tasks import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.resnet import resnet18
-from geartrain.perf.capture.memory_tracker import measured_peak
+from geartrain.perf.capture.memory_tracker import measure_peak_bytes
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE
-from geartrain.perf.memory import total
+from geartrain.perf.memory import total_bytes
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Batch, Batches, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 BAR = 0.10
 CLUSTER = load_cluster("local")
@@ -162,13 +162,13 @@ class Watched:
     A server works in lanes, which the profiler does not see: of it, what lives at its end, without temporaries.
     """
 
-    training: Training
+    training: Trainer
 
     def __call__(self, ctx: Context) -> tuple[int, int]:
         training = self.training
         training.task.batches(0, ctx.num_workers, training.batch, 0).take()
         before = resident()
-        peak = measured_peak(lambda: training(ctx)) if ctx.role == "worker" else _served(lambda: training(ctx))
+        peak = measure_peak_bytes(lambda: training(ctx)) if ctx.role == "worker" else _served(lambda: training(ctx))
         return peak, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - before
 
 
@@ -194,7 +194,7 @@ def predicted(case: Case) -> tuple[Strategy, Mapping[str, int], Sequence[Mapping
     strategy, workload = parse(case.strategy), task_workload(case.task)
     place = Placement(CLUSTER, case.workers, strategy.roles(case.workers).services)
     given = (workload, place, case.batch, ROOFLINE)
-    strategy = strategy.planned(*given)
+    strategy = strategy.resolve_options(*given)
     cost = strategy.cost(*given)
     return strategy, cost.memory, cost.services
 
@@ -202,18 +202,18 @@ def predicted(case: Case) -> tuple[Strategy, Mapping[str, int], Sequence[Mapping
 def row(case: Case) -> tuple[str, float]:
     """A line of the table, and the error of the worker's peak."""
     strategy, kinds, services = predicted(case)
-    training = Training(strategy=strategy, task=case.task, steps=case.steps, batch=case.batch, evaluate=False)
-    record = RealEngine("cpu", patience=900).run(
+    training = Trainer(strategy=strategy, task=case.task, steps=case.steps, batch=case.batch, evaluate=False)
+    record = RealEngine("cpu", timeout=900).run(
         Watched(training), CLUSTER, workers=case.workers, services=strategy.roles(case.workers).services
     )
     peak, grown = max(record.results[: case.workers])
-    error = total(kinds) / peak - 1
+    error = total_bytes(kinds) / peak - 1
     told = ", ".join(f"{kind} {format_size(nbytes)}" for kind, nbytes in kinds.items() if nbytes)
     at = f"{case.workers} x `{case.strategy}`" if case.workers > 1 else f"`{case.strategy}`"
-    sizes = " | ".join(format_size(nbytes) for nbytes in (peak, total(kinds)))
+    sizes = " | ".join(format_size(nbytes) for nbytes in (peak, total_bytes(kinds)))
     text = f"| {case.what} | {at} | {sizes} | {error:+.1%} | {format_size(grown)} | {told} |"
     for service, (kept, more) in zip(services, record.results[case.workers :], strict=True):
-        stays = total(service) - service.get("temporaries", 0)
+        stays = total_bytes(service) - service.get("temporaries", 0)
         text += f"\n| | what stays on its server | {format_size(kept)} | {format_size(stays)} | "
         text += f"{stays / kept - 1:+.1%} | {format_size(more)} | |"
     return text, error

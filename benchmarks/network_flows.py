@@ -15,8 +15,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from geartrain.engines.simulated.core.network import Network
-from tests.engines.simulated.maxmin_reference import certify, drive, tree_load
+from geartrain.engines.simulated.core.network import FluidNetwork
+from tests.engines.simulated.maxmin_reference import assert_max_min_fair, run_arrivals, tree_load
 
 LIMIT = 5.0
 
@@ -24,26 +24,26 @@ LIMIT = 5.0
 def tree() -> float:
     """Wall seconds of the tree load; the rates are checked in a second run."""
     capacities, arrivals = tree_load(1024, seed=1)
-    network = Network(capacities)
+    network = FluidNetwork(capacities)
     started = time.perf_counter()
-    ends = drive(network, arrivals)
+    ends = run_arrivals(network, arrivals)
     wall = time.perf_counter() - started
     first_end, last_start = min(ends), max(arrival.time for arrival in arrivals)
     assert first_end > last_start, f"the first flow ended at {first_end:g} s, before the last start at {last_start:g} s"
-    network, most = Network(capacities), 0
+    network, most = FluidNetwork(capacities), 0
 
     def inspect(event: int) -> None:
         nonlocal most
         if event % 64 == 0:
-            certify(network.flows, capacities)
+            assert_max_min_fair(network.flows, capacities)
             most = max(most, len(network.flows))
 
-    assert drive(network, arrivals, inspect) == ends
+    assert run_arrivals(network, arrivals, inspect) == ends
     print(f"tree, 1,024 flows, {most} at once, 2,048 events   {wall:8.3f} s   {wall / 2048 * 1e3:.3f} ms per event")
     return wall
 
 
-def until_idle(network: Network) -> None:
+def until_idle(network: FluidNetwork) -> None:
     """Ends all flows."""
     while (now := network.next_event()) < float("inf"):
         network.advance(now)
@@ -55,7 +55,7 @@ def nothing(now: float) -> None:
 
 def ring(num_steps: int = 50) -> int:
     """1,024 neighbours send to the next, at distinct times: no two flows share a link. Returns the number of flows."""
-    network = Network([1.25e9] * 2048)
+    network = FluidNetwork([1.25e9] * 2048)
     for step in range(num_steps):
         for rank in range(1024):
             now = step + rank * 1e-6
@@ -68,7 +68,7 @@ def ring(num_steps: int = 50) -> int:
 
 def incast() -> int:
     """1,023 flows of distinct sizes into one link."""
-    network = Network([1.25e9] * 1024)
+    network = FluidNetwork([1.25e9] * 1024)
     for rank in range(1, 1024):
         network.start(0.0, 1e6 + rank, [rank, 0], nothing)
     until_idle(network)
@@ -77,7 +77,7 @@ def incast() -> int:
 
 def activities(num_activities: int = 200) -> int:
     """One collective after another, each a single activity on the 2,048 links of 1,024 ranks."""
-    network = Network([1.25e9] * 2048)
+    network = FluidNetwork([1.25e9] * 2048)
     for step in range(num_activities):
         network.start(float(step), 1, dict.fromkeys(range(2048), 1e6), nothing)
         until_idle(network)
@@ -86,7 +86,7 @@ def activities(num_activities: int = 200) -> int:
 
 def overlapping_activities() -> int:
     """200 such collectives, four at a time on the same links."""
-    network = Network([1.25e9] * 2048)
+    network = FluidNetwork([1.25e9] * 2048)
     for step in range(50):
         for size in (1e6, 2e6, 3e6, 4e6):
             network.start(float(step), size, range(2048), nothing)

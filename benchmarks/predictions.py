@@ -14,9 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from itertools import cycle, islice, product
 
-from geartrain.analysis.predict.change import changed
-from geartrain.analysis.predict.closed import predict
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.cluster_edits import with_cluster_value
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.sweep.axis import parse_vary
 from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.models import get_workload
@@ -42,14 +42,14 @@ STRATEGIES = (
 SWEPT = ("synchronous", "parameter_server:servers=4", "dear")
 
 
-def questions() -> Iterator[Question]:
+def questions() -> Iterator[RunSpec]:
     """Models, clusters, numbers of workers and strategies, every combination with a batch and a wire of its own."""
     cells = product(STRATEGIES, RANKS, CLUSTERS, WORKLOADS)
     for number, (strategy, ranks, cluster, workload) in enumerate(cycle(cells)):
         rate = 1e8 * (1 + number % 97)
-        yield Question(
+        yield RunSpec(
             workload=get_workload(workload),
-            cluster=changed(load_cluster(cluster), "links.bandwidth", rate),
+            cluster=with_cluster_value(load_cluster(cluster), "links.bandwidth", rate),
             strategy=parse(strategy),
             ranks=ranks,
             batch=ranks * (4 + number % 13),
@@ -63,7 +63,7 @@ def thousand() -> None:
 
 def two_hundred() -> None:
     base = [
-        Question(
+        RunSpec(
             workload=get_workload("vgg16"),
             cluster=load_cluster("ethernet-10g"),
             strategy=parse(strategy),

@@ -24,10 +24,10 @@ from statistics import median
 from typing import Any, get_args
 
 from geartrain.perf.cluster import load_device
-from geartrain.perf.compute.curves import ProductFit, TimeCurve
-from geartrain.perf.compute.kernel_class import COMPUTING, KernelClass
-from geartrain.perf.compute.profile import SHIPPED, Overheads, Profile
-from geartrain.perf.compute.table import Entry, Key, Table
+from geartrain.perf.compute.curves import MatmulFit, TimeCurve
+from geartrain.perf.compute.kernel_class import COMPUTE_BOUND, KernelClass
+from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
+from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
 
 SIZES = (1.0, *(float(1 << power) for power in range(16, 35)))
 THEIRS = "SimuMax (release 1.2, configs/system)"
@@ -41,17 +41,19 @@ def main(path: str) -> None:
     memory = system["bandwidth"]["default"]
     rate, latency = memory["gbps"] * 1e9 * memory["efficient_factor"], memory["latency_us"] * 1e-6
     curve = TimeCurve(tuple((size, latency + size / rate) for size in SIZES))
-    made = Profile(
+    made = DeviceProfile(
         name="b200",
         host="SimuMax",
         date="2026-05",
         num_threads=1,
         source=f"products and attention in bf16, measured by {THEIRS}",
         device=load_device("b200-sxm"),
-        curves={kind: curve for kind in get_args(KernelClass) if kind not in COMPUTING},
+        curves={kind: curve for kind in get_args(KernelClass) if kind not in COMPUTE_BOUND},
         fits={"product/bf16": _fit(entries, "mm", "linear"), "attention/bf16": _fit(entries, "attention")},
-        overheads=Overheads(between=0.0, before={}, after={}, inside={}, launch=0.0),
-        table=Table(host="B200", date="2026-05", num_threads=1, what=f"measured by {THEIRS}", entries=entries),
+        overheads=HostOverheads(between=0.0, before={}, after={}, inside={}, launch=0.0),
+        table=TimingTable(
+            host="B200", date="2026-05", num_threads=1, description=f"measured by {THEIRS}", entries=entries
+        ),
         errors={},
         origins={
             "device": "given: data sheet",
@@ -60,12 +62,12 @@ def main(path: str) -> None:
             "overheads": "default: none beside what each kernel takes",
         },
     )
-    file = SHIPPED / "b200.json"
-    file.write_text(_with_short_rows(made.text()), encoding="utf-8")
+    file = BUILTIN_PROFILES_DIR / "b200.json"
+    file.write_text(_with_short_rows(made.to_json()), encoding="utf-8")
     print(file)
 
 
-def _products(op: Mapping[str, Any]) -> Iterator[tuple[Key, Entry]]:
+def _products(op: Mapping[str, Any]) -> Iterator[tuple[OpSignature, TimingEntry]]:
     peak = op["tflops"] * 1e12
     for text, share in op["accurate_efficient_factor"].items():
         given = dict(part.split("=") for part in text.split(", "))
@@ -76,11 +78,11 @@ def _products(op: Mapping[str, Any]) -> Iterator[tuple[Key, Entry]]:
         size = 4 if given["out_dtype"] == "fp32" else 2
         yield (
             (_PLACES[given["layout"]], ((m, k), second, (m, n)), types),
-            Entry(flop / (peak * share), flop, 2.0 * (m * k + k * n) + size * m * n),
+            TimingEntry(flop / (peak * share), flop, 2.0 * (m * k + k * n) + size * m * n),
         )
 
 
-def _attention(ops: Mapping[str, Any]) -> Iterator[tuple[Key, Entry]]:
+def _attention(ops: Mapping[str, Any]) -> Iterator[tuple[OpSignature, TimingEntry]]:
     name = "aten._scaled_dot_product_flash_attention"
     for way, suffix, times in (("sdp_fwd", ".default", 1.0), ("sdp_bwd", "_backward.default", 2.5)):
         for text, share in ops[way]["accurate_efficient_factor"].items():
@@ -92,12 +94,12 @@ def _attention(ops: Mapping[str, Any]) -> Iterator[tuple[Key, Entry]]:
             flop = times * 4.0 * samples * heads * tokens**2 * width
             moved = 2.0 * samples * tokens * width * sum(shape[1] for shape in shapes)
             seconds = flop / (ops[way]["tflops"] * 1e12 * share)
-            yield (name + suffix, shapes, ("bfloat16",) * len(shapes)), Entry(seconds, flop, moved)
+            yield (name + suffix, shapes, ("bfloat16",) * len(shapes)), TimingEntry(seconds, flop, moved)
 
 
-def _fit(entries: Mapping[Key, Entry], *names: str) -> ProductFit:
+def _fit(entries: Mapping[OpSignature, TimingEntry], *names: str) -> MatmulFit:
     rates = [entry.flop / entry.seconds for (op, _, _), entry in entries.items() if any(one in op for one in names)]
-    return ProductFit(median(rates), (0.0, 0.0, 0.0), 0.0)
+    return MatmulFit(median(rates), (0.0, 0.0, 0.0), 0.0)
 
 
 def _with_short_rows(text: str) -> str:

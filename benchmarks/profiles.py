@@ -20,12 +20,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import get_args
 
-from geartrain.analysis.studies.dlrm import CHIPS, FIXED
+from geartrain.analysis.studies.dlrm import GPUS, KERNEL_OVERHEAD
 from geartrain.analysis.studies.measured_devices import PEAKS
 from geartrain.perf.cluster import load_device
-from geartrain.perf.compute.curves import ProductFit, TimeCurve
-from geartrain.perf.compute.kernel_class import COMPUTING, KernelClass
-from geartrain.perf.compute.profile import SHIPPED, Overheads, Profile
+from geartrain.perf.compute.curves import MatmulFit, TimeCurve
+from geartrain.perf.compute.kernel_class import COMPUTE_BOUND, KernelClass
+from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
 
 SHARE, HALF = 0.658, 1000.0
 HOST, LAUNCH = 40e-6, 4e-6
@@ -33,7 +33,7 @@ HOST, LAUNCH = 40e-6, 4e-6
 
 SIZES = (1.0, *(float(1 << power) for power in range(16, 31)))
 """Bytes at which a curve has points."""
-KINDS = tuple(kind for kind in get_args(KernelClass) if kind not in COMPUTING)
+KINDS = tuple(kind for kind in get_args(KernelClass) if kind not in COMPUTE_BOUND)
 """Kernels that wait for memory."""
 
 THEIRS = "the code of Lin and others (arXiv 2404.12674)"
@@ -51,7 +51,7 @@ class Rates:
 
 
 def _chip(sheet: str, name: str) -> Rates:
-    chip = CHIPS[name]
+    chip = GPUS[name]
     rates = {"memory_rate": chip.memory_rate, "cache_rate": chip.cache_rate}
     return Rates(sheet=sheet, peak=chip.peak, cache=chip.cache, **rates)
 
@@ -63,18 +63,18 @@ DEVICES = {
 }
 
 
-def make(name: str) -> Profile:
+def make(name: str) -> DeviceProfile:
     """The profile of one of `DEVICES`."""
     measured = DEVICES[name]
     sheet, rate = load_device(measured.sheet), SHARE * measured.peak
     changed = {
         "flops": {**sheet.flops, "fp32": measured.peak},
         "memory_bandwidth": measured.memory_rate,
-        "launch_overhead": FIXED,
+        "launch_overhead": KERNEL_OVERHEAD,
         "source": f"{sheet.source}; rates of fp32 and memory: measured by {THEIRS}",
     }
     even = 2 * rate / measured.memory_rate
-    return Profile(
+    return DeviceProfile(
         name=name,
         host="Lin and others",
         date="2024",
@@ -82,13 +82,15 @@ def make(name: str) -> Profile:
         source="peaks and steps that their code measured (arXiv 2404.12674), fp32 only",
         device=sheet.model_copy(update=changed),
         queued=True,
-        curves=dict.fromkeys(KINDS, TimeCurve(tuple((size, FIXED + size / measured.memory_rate) for size in SIZES))),
+        curves=dict.fromkeys(
+            KINDS, TimeCurve(tuple((size, KERNEL_OVERHEAD + size / measured.memory_rate) for size in SIZES))
+        ),
         fits={
-            "product/fp32": ProductFit(rate, (even, even, even), FIXED),
-            "convolution/fp32": ProductFit(rate, (HALF, 0.0, 0.0), FIXED),
-            "attention/fp32": ProductFit(rate, (0.0, 0.0, 0.0), FIXED),
+            "product/fp32": MatmulFit(rate, (even, even, even), KERNEL_OVERHEAD),
+            "convolution/fp32": MatmulFit(rate, (HALF, 0.0, 0.0), KERNEL_OVERHEAD),
+            "attention/fp32": MatmulFit(rate, (0.0, 0.0, 0.0), KERNEL_OVERHEAD),
         },
-        overheads=Overheads(between=HOST - LAUNCH, before={}, after={}, inside={}, launch=LAUNCH),
+        overheads=HostOverheads(between=HOST - LAUNCH, before={}, after={}, inside={}, launch=LAUNCH),
         errors={},
         origins=_origins(name, measured),
         cache=measured.cache,
@@ -118,10 +120,10 @@ def _origins(name: str, measured: Rates) -> dict[str, str]:
 
 
 def main() -> None:
-    SHIPPED.mkdir(exist_ok=True)
+    BUILTIN_PROFILES_DIR.mkdir(exist_ok=True)
     for name in DEVICES:
-        make(name).save(SHIPPED / f"{name}.json")
-        print(SHIPPED / f"{name}.json")
+        make(name).save(BUILTIN_PROFILES_DIR / f"{name}.json")
+        print(BUILTIN_PROFILES_DIR / f"{name}.json")
 
 
 if __name__ == "__main__":

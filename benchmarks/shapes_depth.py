@@ -24,7 +24,7 @@ from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 SAMPLES = 32
 
@@ -72,7 +72,7 @@ def run(case: Case) -> bool:
     batch = SAMPLES * case.ranks
     began, computed = time.perf_counter(), time.process_time()
     task = WorkloadTask(workload, recorded=case.recorded)
-    main = Training(strategy=strategy, task=task, steps=case.steps, batch=batch)
+    main = Trainer(strategy=strategy, task=task, steps=case.steps, batch=batch)
     engine = SimulatedEngine(Roofline())
     record = engine.run(main, cluster, workers=case.ranks, services=services, meta=True)
     taken, computed = time.perf_counter() - began, time.process_time() - computed

@@ -28,7 +28,7 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 BAR, BATCH = 1.3, 32
 STRATEGIES = ("synchronous", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
@@ -89,7 +89,7 @@ def cases(workers: int, script: Path) -> dict[str, tuple[Callable[[int], object]
 
     def strategy(text: str) -> Callable[[int], object]:
         def run(steps: int) -> object:
-            main = Training(strategy=parse(text), task=Digits(), steps=steps, batch=BATCH * workers)
+            main = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=BATCH * workers)
             return SimulatedEngine(ROOFLINE).run(main, CLUSTER, workers=workers)
 
         return run

@@ -25,18 +25,18 @@ from geartrain.engines.base import Engine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks import get_task
-from geartrain.perf.cluster import Cluster, NodeOverride, Overrides, Star, Wire, load_cluster
-from geartrain.perf.compute.compute import Measured, Roofline
-from geartrain.perf.compute.table import Table
+from geartrain.perf.cluster import Cluster, LinkSpec, NodeOverride, Overrides, Star, load_cluster
+from geartrain.perf.compute.compute import MeasuredCompute, Roofline
+from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 BATCH = {"characters": 32, "digits": 128}
 BAR = 0.15
 
 
-def measure(name: str, repeats: int, found: Queue[tuple[Table, float]]) -> None:
+def measure(name: str, repeats: int, found: Queue[tuple[TimingTable, float]]) -> None:
     """A table, and the standard deviation of a step relative to its mean."""
     task, samples = get_task(name), BATCH[name] // 2
     table = measure_table(task, [samples], repeats)
@@ -55,10 +55,10 @@ def measure(name: str, repeats: int, found: Queue[tuple[Table, float]]) -> None:
     found.put((table, statistics.stdev(seconds[2:]) / statistics.mean(seconds[2:])))
 
 
-def loaded_device(name: str, repeats: int) -> tuple[Table, float]:
+def loaded_device(name: str, repeats: int) -> tuple[TimingTable, float]:
     """Table and jitter, measured while the other core measures the same."""
     spawn = multiprocessing.get_context("spawn")
-    found: Queue[tuple[Table, float]] = spawn.Queue()
+    found: Queue[tuple[TimingTable, float]] = spawn.Queue()
     both = [spawn.Process(target=measure, args=(name, repeats, found)) for _ in range(2)]
     for process in both:
         process.start()
@@ -86,14 +86,14 @@ def this_machine(jitter: float) -> Cluster:
     """The preset `local` with the measured wire, 2 alpha + M / B, and the measured jitter."""
     local = load_cluster("local")
     small, large = RealEngine().run(all_reduces, local, workers=2).results[0]
-    wire = Wire(bandwidth=4 * 2**20 / (large - small), latency=small / 2)
+    wire = LinkSpec(bandwidth=4 * 2**20 / (large - small), latency=small / 2)
     overrides = Overrides(nodes=(NodeOverride(node="all", jitter=jitter),))
     return local.model_copy(update={"topology": Star(link=wire), "overrides": overrides})
 
 
 def step_time(engine: Engine, cluster: Cluster, name: str, steps: int) -> tuple[float, float]:
     """Median step time over ranks and steps after the first two, and the loss of the last step on worker 0."""
-    training = Training(
+    training = Trainer(
         strategy=parse("synchronous"), task=get_task(name), steps=steps, batch=BATCH[name], evaluate=False
     )
     record = engine.run(training, cluster, workers=2)
@@ -105,7 +105,7 @@ def compare(name: str, pairs: int, steps: int) -> float:
     errors, reals, simulated = [], [], []
     for pair in range(pairs):
         table, jitter = loaded_device(name, steps)
-        engine = SimulatedEngine(Measured(table, Roofline()))
+        engine = SimulatedEngine(MeasuredCompute(table, Roofline()))
         virtual, same = step_time(engine, this_machine(jitter), name, steps)
         real, loss = step_time(RealEngine(), load_cluster("local"), name, steps)
         assert loss == same, f"the losses differ: {loss} for real, {same} simulated"

@@ -25,9 +25,9 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Task
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
-from tests.strategies.streamed import Regression
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
+from tests.strategies.regression_task import Regression
 
 CLUSTER = load_cluster("ethernet-1g")
 SAMPLES, DRAWS, ARRIVALS = 16_384, 3, 100_000
@@ -43,8 +43,8 @@ PUBLISHED = (
 
 def errors(text: str, task: Task, batch: int, steps: int, workers: int, every: int = 0) -> dict[int, float]:
     """Samples seen -> error of the model; after the last step alone, or every so many."""
-    targets = Targets(evaluate_every=every)
-    main = Training(strategy=parse(text), task=task, steps=steps, batch=batch, targets=targets)
+    targets = StoppingTargets(evaluate_every=every)
+    main = Trainer(strategy=parse(text), task=task, steps=steps, batch=batch, targets=targets)
     result = SimulatedEngine().run(main, CLUSTER, workers=workers).results[0]
     found = {(step + 1) * batch: metrics["error"] for step, metrics in result["evaluations"]} if every else {}
     return found | {steps * batch: result["metric"]["error"]}

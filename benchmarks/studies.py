@@ -15,8 +15,8 @@ from geartrain.analysis.planner import lemmas
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
 from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.studies import convolution_choice, interconnects, llm_scaling, measured_devices, servers
-from geartrain.analysis.studies.sharded import SIZES, Layout, Machines, sharded_step
-from geartrain.analysis.validation.published import Figure, load_figures
+from geartrain.analysis.studies.sharded import SIZES, ShardedLayout, TrainingHardware, sharded_step
+from geartrain.analysis.validation.published import PublishedFigure, load_figures
 from geartrain.analysis.validation.quantities import bus_bandwidth
 
 ROOT = Path(__file__).parents[1]
@@ -27,7 +27,7 @@ Points = list[tuple[float, float]]
 Lines = list[tuple[str, Points]]
 
 
-def published(paper: str, function: str) -> Iterator[Figure]:
+def published(paper: str, function: str) -> Iterator[PublishedFigure]:
     """The figures of a paper that a function predicts."""
     for one in load_figures(ROOT / "geartrain" / "analysis" / "studies" / f"{paper}.toml").figure:
         if one.predict.endswith(f":{function}"):
@@ -59,17 +59,17 @@ def devices(counts: Sequence[int]) -> ChartAxis:
 # hw-scaling
 
 
-def _relative(one: Machines, **layout: object) -> Points:
+def _relative(one: TrainingHardware, **layout: object) -> Points:
     """Throughput per device over that of 128 sharded over all."""
 
     def time(ranks: int, **changed: object) -> float:
-        return sharded_step(SIZES["7b"], one, Layout(ranks=ranks, **changed), batch=2 * ranks).time  # type: ignore[arg-type]
+        return sharded_step(SIZES["7b"], one, ShardedLayout(ranks=ranks, **changed), batch=2 * ranks).time  # type: ignore[arg-type]
 
     return [(ranks, time(128) / time(ranks, **layout)) for ranks in RANKS]
 
 
 def weak_scaling() -> str:
-    h100 = llm_scaling.generation("h100")
+    h100 = llm_scaling.fitted_hardware("h100")
     lines = [
         ("sharded over all", _relative(h100)),
         ("sharded within nodes, copies between them", _relative(h100, shards="node")),
@@ -80,7 +80,7 @@ def weak_scaling() -> str:
 
 def tensor_degrees() -> str:
     lines = [
-        (f"degree {degree}", [(n, llm_scaling.tensor_gain(tp=degree, ranks=n)) for n in RANKS if n >= degree])
+        (f"degree {degree}", [(n, llm_scaling.tp_speedup(tp=degree, ranks=n)) for n in RANKS if n >= degree])
         for degree in (1, 2, 4, 8, 16)
     ]
     return drawn("Tensor parallelism on H100", lines, devices(RANKS), "gain over sharding alone")
@@ -89,17 +89,17 @@ def tensor_degrees() -> str:
 def generations() -> str:
     lines = []
     for name in ("v100", "a100", "h100"):
-        one = llm_scaling.generation(name)
-        steps = [(n, sharded_step(SIZES["7b"], one, Layout(ranks=n), batch=2 * n)) for n in RANKS]
+        one = llm_scaling.fitted_hardware(name)
+        steps = [(n, sharded_step(SIZES["7b"], one, ShardedLayout(ranks=n), batch=2 * n)) for n in RANKS]
         lines.append((name.upper(), [(n, 100 * step.mfu) for n, step in steps]))
     return drawn("7B sharded over all, three generations", lines, devices(RANKS), "MFU (%)", log=False)
 
 
 def exposed_by_size() -> str:
-    one = llm_scaling.generation("h100")
+    one = llm_scaling.fitted_hardware("h100")
     lines = []
     for name, model in SIZES.items():
-        steps = [(n, sharded_step(model, one, Layout(ranks=n), batch=2 * n)) for n in RANKS]
+        steps = [(n, sharded_step(model, one, ShardedLayout(ranks=n), batch=2 * n)) for n in RANKS]
         lines.append((name.upper(), [(n, 100 * step.exposed / step.time) for n, step in steps]))
     return drawn(
         "Sizes of models on H100, sharded over all", lines, devices(RANKS), "exposed (% of the step)", log=False
@@ -182,9 +182,10 @@ def lemma_2() -> str:
 
 def convolution_batches() -> str:
     batches = [1, 2, 4, 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128]
-    found = [(batch, convolution_choice.chosen("vgg16", batch)) for batch in batches]
+    found = [(batch, convolution_choice.best_algorithms("vgg16", batch)) for batch in batches]
     plain = [
-        (batch, convolution_choice.without_workspace(workload="vgg16", samples=batch)) for batch in (1, *batches[3:])
+        (batch, convolution_choice.time_without_workspace(workload="vgg16", samples=batch))
+        for batch in (1, *batches[3:])
     ]
     lines: Lines = [
         ("algorithms chosen within the memory left", [(batch, batch / best.seconds) for batch, best in found]),

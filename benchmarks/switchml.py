@@ -22,14 +22,14 @@ import torch.distributed as dist
 from geartrain.analysis.studies.switchml_figures import gain_over_ring
 from geartrain.distributed.collectives.ring import ring_all_reduce
 from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.perf.cluster import Cluster, Device, NodeGroup, Placement, ServicePlace, Star, Wire
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Placement, ServicePlacement, Star
 from geartrain.perf.trace.log import RunRecord
 from geartrain.strategies.servers.switchml import SwitchML
-from geartrain.strategies.servers.switchml.protocol.drive import SwitchedSum, serve
+from geartrain.strategies.servers.switchml.protocol.transport import SwitchAllReduce, serve
 from geartrain.training.core.context import Context
 
 WORKERS, SIZE, TRIES = 8, 5_000_000, 5
-SWITCH = (ServicePlace("switch", "switch"),)
+SWITCH = (ServicePlacement("switch", "switch"),)
 Way = Literal["switch", "ring", "gloo"]
 
 
@@ -48,11 +48,11 @@ class Sums:
     def __call__(self, ctx: Context) -> tuple[list[float], int]:
         control = ctx.group(range(ctx.world_size))
         if ctx.role != "worker":
-            ctx.spawn(lambda: serve(ctx, self.strategy.settings), "serve", daemon=True)
+            ctx.spawn(lambda: serve(ctx, self.strategy.protocol_config), "serve", daemon=True)
             for worker in range(ctx.num_workers):
                 dist.recv(torch.zeros(1), group=control, group_src=worker)
             return [], 0
-        summed = SwitchedSum(ctx, self.strategy.settings, ctx.num_workers)
+        summed = SwitchAllReduce(ctx, self.strategy.protocol_config, ctx.num_workers)
         ways = {
             "switch": lambda tensor: summed(tensor, ctx.workers),
             "ring": lambda tensor: ring_all_reduce(tensor, ctx.workers),
@@ -72,7 +72,7 @@ class Sums:
 
 def cluster(rate: float, mtu: int) -> Cluster:
     device = Device(name="any", flops={"fp32": 1e12}, memory=1 << 30, memory_bandwidth=1e11, source="chosen")
-    wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=f"{mtu} B")
+    wire = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=f"{mtu} B")
     return Cluster(
         name="bench", source="chosen", nodes=(NodeGroup(count=WORKERS, device=device),), topology=Star(link=wire)
     )
@@ -86,7 +86,7 @@ def slowest(record: RunRecord) -> list[float]:
 def compare(rate: float, mtu: int) -> None:
     on = cluster(rate, mtu)
     strategy = SwitchML(slots=256 if mtu < 4000 else 96, burst=32 if mtu < 4000 else 12, timeout=0.1)
-    planned = strategy.planned(None, Placement(on, WORKERS, SWITCH), WORKERS)
+    planned = strategy.resolve_options(None, Placement(on, WORKERS, SWITCH), WORKERS)
     assert isinstance(planned, SwitchML)
     best: dict[Way, float] = {}
     for way in ("switch", "ring", "gloo"):

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat import enter_group
+from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.recording_group import RecordingGroup
 from geartrain.perf.cluster import load_cluster
@@ -92,7 +92,7 @@ class Turns:
         worker = Synchronous(bucket_size=BUCKET).bind(ctx, task)
         assert isinstance(ctx.workers, RecordingGroup)
         plain = ctx.workers.inner  # DDP runs on gloo itself, where nothing is recorded
-        enter_group(plain, "plain", "gloo", range(ctx.num_workers))
+        add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ddp = nn.parallel.DistributedDataParallel(
             task.model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
         )

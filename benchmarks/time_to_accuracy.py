@@ -20,7 +20,7 @@ from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
 from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.report.run_loader import SavedRun, read_runs
 from geartrain.strategies import parse
-from geartrain.training.early_stopping import SMOOTHED
+from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS
 
 HERE = Path(__file__).parent
 RATES = ("100 Mbit/s", "1 Gbit/s", "10 Gbit/s")
@@ -97,16 +97,16 @@ def cluster(out: Path, rate: str) -> Path:
 
 def smooth(run: SavedRun) -> list[tuple[float, float]]:
     """(seconds, loss): the mean of the last steps, which is what `compare` holds against the target."""
-    ends = range(SMOOTHED, len(run.curve) + 1)
+    ends = range(LOSS_SMOOTHING_STEPS, len(run.curve) + 1)
     return [
-        (run.curve[end - 1].time, statistics.fmean(point.loss for point in run.curve[end - SMOOTHED : end]))
+        (run.curve[end - 1].time, statistics.fmean(point.loss for point in run.curve[end - LOSS_SMOOTHING_STEPS : end]))
         for end in ends
     ]
 
 
 def picture(runs: Sequence[SavedRun], title: str, target: float, width: float = 800, height: float = 420) -> str:
     """Loss against virtual time, both logarithmic, down to the target; who got there first is on top of the list."""
-    lines = {run.strategy: until(smooth(run), target) for run in runs if len(run.curve) >= SMOOTHED}
+    lines = {run.strategy: until(smooth(run), target) for run in runs if len(run.curve) >= LOSS_SMOOTHING_STEPS}
     families = list(dict.fromkeys(FAMILIES.values()))
     series = []
     for name in sorted(lines, key=lambda name: (lines[name][-1][1] > target, lines[name][-1][0])):

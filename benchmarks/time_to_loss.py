@@ -27,8 +27,8 @@ import torch
 from torch import nn
 from tuned import SEEDS, best_rate
 
-from geartrain.analysis.validation.quantities import load_table
-from geartrain.common.errors import NotFinite
+from geartrain.analysis.validation.quantities import resolve_cluster
+from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
 from geartrain.models.tasks.characters import Characters
@@ -38,8 +38,8 @@ from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
-from geartrain.training.early_stopping import SMOOTHED
-from geartrain.training.trainer import Training
+from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS
+from geartrain.training.trainer import Trainer
 
 CORE = {
     "name": "core",
@@ -59,7 +59,7 @@ def machines(devices: int, rate: str, latency: str, **more: Any) -> Cluster:
     }
     nodes = [{"name": "machine", "count": 16, "devices_per_node": devices, "device": CORE}]
     told = {"name": "machines", "summary": "for this comparison", "source": "chosen"}
-    return load_table({**told, "nodes": nodes, "topology": topology, **more})
+    return resolve_cluster({**told, "nodes": nodes, "topology": topology, **more})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,19 +177,22 @@ class Trial:
 def trial(given: Comparison, text: str, rate: float, seed: int) -> Trial:
     """Train once."""
     strategy, task, workers = parse(text), given.make(rate), given.workers
-    main = Training(strategy=strategy, task=task, steps=given.steps, batch=given.batch, seed=seed)
+    main = Trainer(strategy=strategy, task=task, steps=given.steps, batch=given.batch, seed=seed)
     services = strategy.roles(workers).services
     try:
         record = SimulatedEngine(Roofline()).run(main, given.cluster, workers=workers, services=services, seed=seed)
-    except NotFinite:
+    except NonFiniteLossError:
         return Trial(math.inf, math.inf, math.inf, math.inf, 0.0)
     ends = [
         max(mark.end for mark in marks) for marks in zip(*(log.steps for log in record.logs[:workers]), strict=True)
     ]
     told = [result["losses"] for result in record.results[:workers]]
     losses = [statistics.fmean(each) for each in zip(*told, strict=True)]
-    smoothed = [statistics.fmean(losses[step - SMOOTHED : step]) for step in range(SMOOTHED, len(losses) + 1)]
-    reached = next((SMOOTHED + k for k, loss in enumerate(smoothed) if loss <= given.target), None)
+    smoothed = [
+        statistics.fmean(losses[step - LOSS_SMOOTHING_STEPS : step])
+        for step in range(LOSS_SMOOTHING_STEPS, len(losses) + 1)
+    ]
+    reached = next((LOSS_SMOOTHING_STEPS + k for k, loss in enumerate(smoothed) if loss <= given.target), None)
     found = Trial(
         seconds=ends[reached - 1] if reached else math.inf,
         steps=reached or math.inf,
@@ -217,12 +220,12 @@ def machine() -> None:
     """Steps of ResNet-50, 256 images each, on nodes like those of JUWELS Booster: 4 A100, 4 cards of 200 Gbit/s."""
     nodes = [{"devices_per_node": 4, "device": "a100-sxm4-40gb"}]
     for rate in ("800 Gbit/s", "25 Gbit/s", "10 Gbit/s"):
-        place = load_table({"base": "v100x8-25g", "nodes": nodes, "topology": {"link": {"bandwidth": rate}}})
+        place = resolve_cluster({"base": "v100x8-25g", "nodes": nodes, "topology": {"link": {"bandwidth": rate}}})
         for workers in (16, 64):
             times = []
             for text in ("synchronous", "daso"):
                 task = WorkloadTask(get_workload("resnet50"))
-                main = Training(strategy=parse(text), task=task, steps=12, batch=64 * workers, evaluate=False)
+                main = Trainer(strategy=parse(text), task=task, steps=12, batch=64 * workers, evaluate=False)
                 marks = SimulatedEngine(Roofline()).run(main, place, workers=workers, meta=True).logs[0].steps
                 times.append((marks[11].end - marks[3].end) / 8)
             print(

@@ -23,14 +23,14 @@ from typing import Any
 import torch
 from torch import nn
 
-from geartrain.common.errors import NotFinite
+from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
 
 ACCURACY, SEEDS = 0.95, (1, 2, 3)
 
@@ -79,18 +79,18 @@ class Study:
 
     def run(self, text: str, workers: int, rate: float, seed: int) -> tuple[int, float]:
         """Steps until the accuracy is reached, or all of them; and the share of test images that is still wrong."""
-        main = Training(
+        main = Trainer(
             strategy=parse(text),
             task=self.task(rate=rate),
             steps=self.steps,
             batch=self.samples * workers,
             seed=seed,
             evaluate=False,
-            targets=Targets(metric=ACCURACY, evaluate_every=5),
+            targets=StoppingTargets(metric=ACCURACY, evaluate_every=5),
         )
         try:
             result = SimulatedEngine().run(main, self.cluster, workers=workers, seed=seed).results[0]
-        except NotFinite:
+        except NonFiniteLossError:
             return self.steps, 1.0
         right = {step: metrics["accuracy"] for step, metrics in result["evaluations"]}
         reached = [step + 1 for step, accuracy in right.items() if accuracy >= ACCURACY]

@@ -1,4 +1,4 @@
-"""What holds for every test: one thread a process, deterministic numerics, a process left as it was found."""
+"""Global test setup: one thread per process, deterministic numerics and leak checks."""
 
 import gc
 import os
@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-# Traces of models are kept apart from the user's own; what decides them is in their names, so none can be stale.
+# Keep model traces out of the user's cache. File names encode their inputs, so none can be stale.
 os.environ["XDG_CACHE_HOME"] = str(Path(tempfile.gettempdir()) / f"geartrain-tests-{os.getuid()}")
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch loads; processes that a test starts inherit it
 
@@ -18,7 +18,7 @@ import torch
 torch.set_num_threads(1)
 torch.use_deterministic_algorithms(True)  # also fills fresh memory with NaN, so that reading it shows
 
-# A shell lets what it runs in the background ignore Ctrl-C, and so would do all that the tests start.
+# Shells start background jobs with SIGINT ignored, which subprocesses of tests would inherit.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -37,7 +37,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """What is loaded here stays. Looking for garbage in it, now and later, is a good part of the time of tests."""
+    """Exclude objects loaded during collection from garbage collection, which saves much test time."""
     gc.disable()
     try:
         return (yield)
@@ -48,9 +48,9 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("emu"):
-        from tests.engines.emulated.possible import why_not
+        from tests.engines.emulated.support import emulation_skip_reason
 
-        reason = why_not()
+        reason = emulation_skip_reason()
         if reason and os.environ.get("GEARTRAIN_TEST_EMU") == "must":
             pytest.fail(reason)
         if reason:

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 import pytest
 
-ROUNDING = 1e-4
-"""Relative: what other kernels make of a float32 loss in some dozen steps. Found between two processors: 5e-7."""
+ROUNDING_RTOL = 1e-4
+"""Relative drift allowed in a float32 loss over a few dozen steps. Two CPUs differed by 5e-7."""
 
 _NUMBER = re.compile(r"(?<![\w.])\d+(?:\.\d+)?(?:[eE][+-]?\d+)?")
 
@@ -38,5 +38,5 @@ def assert_same_lines(found: Sequence[str], expected: Sequence[str], *, rtol: fl
 
 
 def without_speed(lines: Sequence[str]) -> list[str]:
-    """What an example prints, but for how fast it was."""
+    """Return `lines` without the throughput lines."""
     return [line for line in lines if "steps/s" not in line]

@@ -1,4 +1,4 @@
-"""The contracts that methods build on have the members, and these the parameters, that docs/decisions.md says."""
+"""Checks the core interfaces' members and signatures against docs/decisions.md."""
 
 import inspect
 import re
@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from geartrain.distributed.compression.base import Codec
-from geartrain.distributed.exchange.base import Channel, Exchange, Pending
-from geartrain.distributed.exchange.schedule import Schedule
+from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, PendingExchange
+from geartrain.distributed.exchange.schedule import SyncSchedule
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Task, Worker
 
 PAGE = Path(__file__).parents[1] / "docs" / "decisions.md"
-CONTRACTS = {kind.__name__: (kind,) for kind in (Strategy, Worker, Service, Context, Task, Codec, Schedule)}
-CONTRACTS["Exchange"] = (Exchange, Channel, Pending)
+CONTRACTS = {kind.__name__: (kind,) for kind in (Strategy, Worker, Service, Context, Task, Codec, SyncSchedule)}
+CONTRACTS["Exchange"] = (Exchange, ExchangeChannel, PendingExchange)
 
 
 def table():
@@ -28,10 +28,10 @@ def table():
 def members(kind):
     """Public names of a class, methods with their parameters."""
     names = dict.fromkeys([*inspect.get_annotations(kind), *vars(kind)])
-    return [_written(name, vars(kind).get(name)) for name in names if not name.startswith("_")]
+    return [_format_member(name, vars(kind).get(name)) for name in names if not name.startswith("_")]
 
 
-def _written(name, member):
+def _format_member(name, member):
     if not inspect.isfunction(member):
         return name
     return f"{name}({', '.join(list(inspect.signature(member).parameters)[1:])})"
@@ -42,7 +42,7 @@ def test_all_contracts_are_in_the_table():
 
 
 @pytest.mark.parametrize("name", CONTRACTS)
-def test_a_contract_is_what_the_table_says(name):
+def test_interface_matches_documented_members(name):
     """A change here is a decision: write it down in the table, with what forced it."""
     first, *parts = CONTRACTS[name]
     there = members(first) + [f"{part.__name__}.{member}" for part in parts for member in members(part)]

@@ -29,8 +29,8 @@ from geartrain.cli import main
 from geartrain.cli.app import app
 from geartrain.common import errors
 from geartrain.perf.cluster import list_presets, load_cluster, parse_cluster
-from geartrain.strategies import TABLE, parse_list
-from tests import method_pages
+from geartrain.strategies import STRATEGY_REGISTRY, parse_list
+from tests import strategy_docs
 from tests.printed_text import same_line
 
 ROOT = Path(__file__).parents[1]
@@ -71,7 +71,7 @@ def commands(text):
     return [shlex.split(line, comments=True)[1:] for line in lines if line.startswith("geartrain ")]
 
 
-def shown(text):
+def documented_outputs(text):
     """(command, lines below it) of the blocks that show what a command prints."""
     for _, _, body in BLOCK.findall(text):
         command, _, output = body.replace("\\\n", " ").partition("\n")
@@ -79,12 +79,12 @@ def shown(text):
             yield " ".join(command.removeprefix("$ geartrain ").split()), output
 
 
-SHOWN = dict(pair for text in PAGES.values() for pair in shown(text))
+SHOWN = dict(pair for text in PAGES.values() for pair in documented_outputs(text))
 FIRST = next(command for command in SHOWN if command.endswith("--out runs/first"))
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_links_and_pictures(page):
+def test_links_resolve_and_images_are_small(page):
     for target in LINK.findall(prose(PAGES[page])):
         if target.startswith("https://"):
             continue
@@ -120,46 +120,46 @@ def presets():
     return [preset.name for preset in list_presets()]
 
 
-def seconds_long(command):
+def is_slow_command(command):
     return "--workload resnet50 --cluster" in command or "runs/first" in command
 
 
 @pytest.mark.parametrize(
-    "command", [pytest.param(command, marks=[pytest.mark.slow] * seconds_long(command)) for command in SHOWN]
+    "command", [pytest.param(command, marks=[pytest.mark.slow] * is_slow_command(command)) for command in SHOWN]
 )
-def test_what_commands_print(command, workdir, monkeypatch, capsys):
+def test_command_output_matches_docs(command, workdir, monkeypatch, capsys):
     monkeypatch.setenv("COLUMNS", "120")
     prepare(workdir)
     if command.startswith("report"):
-        printed(FIRST, capsys)
-    found = printed(command, capsys).replace(f"{ROOT}/", "").replace(f"{workdir.resolve()}/", "")
+        run_and_capture(FIRST, capsys)
+    found = run_and_capture(command, capsys).replace(f"{ROOT}/", "").replace(f"{workdir.resolve()}/", "")
     actual = [line.rstrip() for line in found.splitlines() if line.strip()]
     if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
         rewrite(command, actual)
         return
     place = 0
-    for part in parts(SHOWN[command]):
-        where = [i for i in range(place, len(actual)) if all(map(alike, part, actual[i : i + len(part)]))]
+    for part in output_fragments(SHOWN[command]):
+        where = [i for i in range(place, len(actual)) if all(map(lines_match, part, actual[i : i + len(part)]))]
         where = [i for i in where if i + len(part) <= len(actual)]
         assert where, "not printed:\n" + "\n".join(part) + "\nbut:\n" + "\n".join(actual)
         place = where[0] + len(part)
 
 
-def parts(output):
-    """The lines shown, without empty ones, between the places where lines are left out."""
+def output_fragments(output):
+    """Split documented output at `...` into lists of non-empty lines."""
     pieces = re.split(r"^\.\.\.\n", output, flags=re.MULTILINE)
     return [[line for line in piece.splitlines() if line.strip()] for piece in pieces if piece.strip()]
 
 
-def alike(shown, actual):
-    """The same words; numbers may differ by half a per cent: they follow from longer runs than one of `ROUNDING`."""
+def lines_match(shown, actual):
+    """Return whether the words match and numbers agree within 0.5%, which allows for long runs."""
     return same_line(*(re.sub(r"[━─]+", "-", line) for line in (actual, shown)), rtol=0.005)
 
 
 def rewrite(command, actual):
     """Put what is printed now into the page, line by line where the most similar lines are."""
     place, text = 0, {name: path_of(name).read_text(encoding="utf-8") for name in PAGES}
-    for part in parts(SHOWN[command]):
+    for part in output_fragments(SHOWN[command]):
         starts = range(place, len(actual) - len(part) + 1)
         place = max(starts, key=lambda i: sum(map(similarity, part, actual[i : i + len(part)])))
         for old, new in zip(part, actual[place:], strict=False):
@@ -175,7 +175,7 @@ def similarity(shown, actual):
 
 
 def prepare(workdir):
-    """The files that the pages speak of."""
+    """Create the files that the docs refer to."""
     (workdir / "examples").symlink_to(ROOT / "examples")
     for text in PAGES.values():
         for _, title, body in BLOCK.findall(text):
@@ -186,7 +186,7 @@ def prepare(workdir):
     (workdir / "lab.toml").write_text(right.replace(*MISTAKE))
 
 
-def printed(command, capsys):
+def run_and_capture(command, capsys):
     # Filling fresh memory, which the other tests ask for, is one more operation that the clock would charge.
     torch.use_deterministic_algorithms(False)
     try:
@@ -199,7 +199,7 @@ def printed(command, capsys):
     return out + err
 
 
-def test_the_notebook_page_shows_what_its_cells_give(workdir):
+def test_notebook_cell_output_matches_docs(workdir):
     """Cell by cell in one namespace; below a cell stands what it prints, or its last expression."""
     namespace = {}
     blocks = [(language, body) for language, _, body in BLOCK.findall(PAGES["notebook.md"])]
@@ -208,17 +208,17 @@ def test_the_notebook_page_shows_what_its_cells_give(workdir):
             continue
         if "to_pandas" in cell and not importlib.util.find_spec("pandas"):
             continue
-        actual = [line.rstrip() for line in result_of(cell, namespace).splitlines() if line.strip()]
+        actual = [line.rstrip() for line in run_notebook_cell(cell, namespace).splitlines() if line.strip()]
         place = 0
-        for part in parts(output) if not other else ():
+        for part in output_fragments(output) if not other else ():
             starts = range(place, len(actual) - len(part) + 1)
-            found = next((i for i in starts if all(map(alike, part, actual[i : i + len(part)]))), None)
+            found = next((i for i in starts if all(map(lines_match, part, actual[i : i + len(part)]))), None)
             assert found is not None, f"{cell}gives:\n" + "\n".join(actual)
             place = found + len(part)
 
 
-def result_of(cell, namespace):
-    """What a notebook writes below a cell."""
+def run_notebook_cell(cell, namespace):
+    """Run a cell and return the output that a notebook would display."""
     tree = ast.parse(cell)
     last = tree.body.pop() if isinstance(tree.body[-1], ast.Expr) else None
     with contextlib.redirect_stdout(io.StringIO()) as printed:
@@ -236,40 +236,40 @@ def test_every_error_has_a_heading():
 
 
 @pytest.mark.parametrize("page", ["README.md", "strategies.md"])
-def test_what_pages_say_of_all_methods_is_what_their_classes_say(page):
-    text = method_pages.renewed(PAGES[page])
+def test_generated_strategy_docs_are_up_to_date(page):
+    text = strategy_docs.regenerate_page(PAGES[page])
     if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
         path_of(page).write_text(text, encoding="utf-8")
     else:
         assert text == PAGES[page], "run this test once with GEARTRAIN_REWRITE_DOCS=1"
 
 
-def test_every_strategy_has_a_heading_and_its_settings():
+def test_every_strategy_and_option_is_documented():
     parts = re.split(r"^## ", PAGES["strategies.md"], flags=re.MULTILINE)
-    for name, entry in TABLE.items():
+    for name, entry in STRATEGY_REGISTRY.items():
         part = next(part for part in parts if part.startswith(f"`{name}`\n"))
         for setting in dataclasses.fields(entry.kind):
             assert f"| `{setting.name}` |" in part, (name, setting.name)
 
 
-def test_every_preset_is_told():
+def test_every_preset_is_documented():
     assert set(presets()) <= set(re.findall(r"`([\w-]+)`", PAGES["clusters.md"]))
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
-def test_examples_of_clusters(path):
+def test_example_clusters_load_and_are_documented(path):
     assert load_cluster(path).name == path.stem
     assert f"`examples/clusters/{path.name}`" in PAGES["clusters.md"]
 
 
-def test_what_the_page_on_clusters_shows_of_the_examples():
+def test_cluster_snippets_match_example_files():
     blocks = [body for language, _, body in BLOCK.findall(PAGES["clusters.md"]) if language == "toml"]
     texts = [path.read_text(encoding="utf-8") for path in EXAMPLES]
     assert blocks and all(any(block in text for text in texts) for block in blocks)
     assert parse_cluster(blocks[0]).name == "slow-device"
 
 
-def test_the_map_names_every_page():
+def test_index_links_every_page():
     assert set(LINK.findall(PAGES["index.md"])) >= {page for page in PAGES if page not in ("README.md", "index.md")}
 
 
@@ -283,6 +283,6 @@ def test_the_site_builds_without_warnings(tmp_path):
     assert (tmp_path / "site" / "quickstart.html").is_file()
 
 
-def test_the_glossary_says_what_hints_of_the_report_say():
+def test_glossary_matches_report_hints():
     rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|$", PAGES["glossary.md"], re.MULTILINE))
     assert {word: rows.get(word) for word in TERMS} == TERMS

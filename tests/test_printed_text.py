@@ -1,6 +1,6 @@
 import pytest
 
-from tests.printed_text import ROUNDING, assert_same_lines, same_line
+from tests.printed_text import ROUNDING_RTOL, assert_same_lines, same_line
 
 
 @pytest.mark.parametrize(
@@ -17,8 +17,8 @@ from tests.printed_text import ROUNDING, assert_same_lines, same_line
         ("tcp-10g", "tcp-20g", False),
     ],
 )
-def test_words_are_equal_and_numbers_near(found, expected, same):
-    assert same_line(found, expected, rtol=ROUNDING) == same
+def test_same_line_requires_equal_words_and_close_numbers(found, expected, same):
+    assert same_line(found, expected, rtol=ROUNDING_RTOL) == same
 
 
 def test_small_numbers_have_an_absolute_tolerance():

@@ -9,26 +9,26 @@ from pathlib import Path
 import pytest
 
 import geartrain
-from geartrain.strategies import TABLE
+from geartrain.strategies import STRATEGY_REGISTRY
 
 STUB = Path(geartrain.__file__).with_suffix(".pyi")
 
 
-def test_every_line_of_the_stub_is_a_name():
+def test_stub_imports_are_sorted_and_match_exports():
     imports = [line for line in STUB.read_text(encoding="utf-8").splitlines() if line.startswith("from ")]
     assert imports == sorted(imports)
     assert len(imports) == len(geartrain._HOMES) == len(geartrain.__all__) - 1
 
 
 @pytest.mark.parametrize("name", geartrain.__all__)
-def test_name_is_found(name):
+def test_public_name_resolves(name):
     value = getattr(geartrain, name)
     assert name in dir(geartrain)
     if name in geartrain._HOMES:
         assert value is getattr(import_module(geartrain._HOMES[name]), name)
 
 
-@pytest.mark.parametrize("entry", TABLE.values(), ids=TABLE)
+@pytest.mark.parametrize("entry", STRATEGY_REGISTRY.values(), ids=STRATEGY_REGISTRY)
 def test_every_strategy_is_a_public_name(entry):
     """A new one adds its line to `geartrain/__init__.pyi`."""
     assert getattr(geartrain, entry.kind.__name__) is entry.kind
@@ -53,10 +53,10 @@ def test_import_loads_nothing_heavy():
     assert done.returncode == 0, done.stderr
 
 
-def test_a_verb_stays_a_function_after_the_package_of_its_name_was_imported():
-    done = run("import geartrain, geartrain.analysis.predict.closed", "print(geartrain.predict.__module__)")
+def test_api_function_is_not_shadowed_by_subpackage_import():
+    done = run("import geartrain, geartrain.analysis.predict.analytical", "print(geartrain.predict.__module__)")
     assert done.stdout == "geartrain.api.predict\n", done.stderr
 
 
-def test_the_package_is_sent_to_other_processes_by_name():
+def test_package_pickles_by_reference():
     assert pickle.loads(pickle.dumps(geartrain)) is geartrain

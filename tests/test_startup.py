@@ -1,10 +1,10 @@
-"""What a command loads before its first result. Time is not measured here: it goes into the modules named below."""
+"""Checks that commands avoid slow imports, as a proxy for startup time."""
 
 import subprocess
 import sys
 
 from geartrain.models.tasks import get_task
-from geartrain.models.tasks.shape import task_shape
+from geartrain.models.tasks.workload_cache import cached_task_workload
 
 SLOW = {"altair", "pandas", "scipy", "sklearn", "transformers"}
 """Modules that take from a tenth of what PyTorch itself takes to as much, and that few runs need."""
@@ -55,8 +55,8 @@ assert not {"numpy", "pydantic", "torch"} & set(sys.modules), [*sys.modules]
     )
 
 
-def test_commands_and_simulated_ranks_load_what_they_need(tmp_path):
-    task_shape(get_task("digits"))  # as after the first run on a machine
+def test_commands_and_simulated_ranks_avoid_slow_imports(tmp_path):
+    cached_task_workload(get_task("digits"))  # as after the first run on a machine
     (tmp_path / "train.py").write_text(f"import helper\n{SCRIPT.replace('SLOW', repr(SLOW))}")
     (tmp_path / "helper.py").write_text("import numpy")
     (tmp_path / "other.py").write_text("import torch.distributed.fsdp")  # which nobody imports

@@ -1,1 +1,1 @@
-"""What Python users call: `geartrain.Run` and the verbs. The command line asks the same functions."""
+"""The Python API: `geartrain.Run`, `compare`, `predict` and so on. The CLI calls the same functions."""

@@ -1,4 +1,4 @@
-"""`geartrain.compare`."""
+"""Implements `geartrain.compare`, which runs several strategies and reports them side by side."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from pathlib import Path
 
 from geartrain.analysis.compare.grid import Grid
 from geartrain.analysis.compare.runner import Comparison, num_runs, run_grid
-from geartrain.api.engines import Emulated, Real, Simulated
-from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
-from geartrain.api.grid import Course, grid_of
-from geartrain.api.progress import GivenProgress, if_wanted
-from geartrain.api.run import LOCAL, Run, runs
+from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
+from geartrain.api.grid import GridOptions, build_grid
+from geartrain.api.progress import ProgressOption, make_progress
+from geartrain.api.run import LOCAL, Run, expand_runs
+from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import python_words
+from geartrain.common.flag_names import use_argument_names
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.trace.progress import Progress
+from geartrain.perf.trace.progress import ProgressReporter
 
-STRATEGIES = "parameter_server,peer_to_peer,synchronous"
-"""What is compared unless strategies are given."""
+DEFAULT_STRATEGIES = "parameter_server,peer_to_peer,synchronous"
+"""The strategies that `compare` runs by default."""
 
 
 def compare(
     *,
-    task: GivenTask | None = None,
-    workload: GivenWorkload | None = None,
-    strategies: GivenStrategy | Iterable[GivenStrategy] = STRATEGIES,
-    cluster: GivenCluster | Iterable[GivenCluster] = LOCAL,
+    task: TaskLike | None = None,
+    workload: WorkloadLike | None = None,
+    strategies: StrategyLike | Iterable[StrategyLike] = DEFAULT_STRATEGIES,
+    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL,
     workers: int | Iterable[int] = (2, 4),
     batch: int | None = None,
     engine: str = "simulated",
@@ -45,43 +45,45 @@ def compare(
     jobs: int | None = None,
     timeout: str | None = None,
     max_restarts: int = 0,
-    progress: GivenProgress = None,
+    progress: ProgressOption = None,
 ) -> Comparison:
-    """Run a step or a whole training with every strategy, cluster and number of workers, and put them side by side.
+    """Train or simulate every combination of strategy, cluster and worker count, and compare the results.
+
+    Under torchrun, srun, mpirun or Ray Train, call this in every process with `engine="real"`. The processes run one
+    comparison across all nodes, and each receives the result.
 
     Args:
-        task, workload, strategies, cluster, workers, batch, engine, compute, shares: as of `geartrain.Run`, one or
-            several.
-        steps: training steps. Default: 50 of a task, at most 500 to a target, 3 of a workload.
-        seed: of weights, of the order of the data and of the cluster's jitter.
-        target_loss: stop a run when the mean loss of 10 steps is at most this.
-        target_metric: stop a run when the task's main metric is this or better.
-        evaluate_every: steps between evaluations on worker 0. Default: 10 with `target_metric`, else only at the end.
-        charge_evaluation: let evaluations on the way take time, as training does.
-        checkpoint_every: steps between two checkpoints of a run, kept in `out`; 0: none.
-        out: folder for the files of every run: its configuration, steps and timeline.
-        resume: go on with the same comparison in `out`: runs that have ended are read, others start from their last
+        task, workload, strategies, cluster, workers, batch, engine, compute, batch_split: See `geartrain.Run`.
+        `strategies`, `cluster` and `workers` also accept several values.
+        steps: Number of training steps. Default: 50 for a task, up to 500 with a target, 3 for a workload.
+        seed: Seed for the weights, the data order and the cluster's jitter.
+        target_loss: Stop a run when its mean loss over 10 steps is at most this.
+        target_metric: Stop a run when the task's main metric is this or better.
+        evaluate_every: Steps between evaluations on worker 0. Default: 10 with `target_metric`, otherwise only at the
+            end.
+        charge_evaluation: Count periodic evaluations as training time.
+        checkpoint_every: Steps between checkpoints, which are saved in `out`. 0 disables them.
+        out: Folder for each run's configuration, step log and timeline.
+        resume: Resume the comparison in `out`. Finished runs are loaded; the others continue from their last
             checkpoint.
-        jobs: simulated runs at a time, each in a process of its own. Default: as many as this machine has cores.
-        patience: a time like "5 min", after which a real run without progress is ended. Default: 8 s.
-        max_restarts: how often the ranks of a real run begin again, from the last checkpoint, after one has failed.
-        progress: show on standard error how it goes on; or a function that is called whenever a run begins or ends,
-            with an update that has `done`, `total` and `text`. Default: show it where that is a terminal.
+        jobs: Number of simulated runs to execute in parallel processes. Default: the number of cores.
+        timeout: Abort a real run that makes no progress for this long, e.g. "5 min". Default: 8 s.
+        max_restarts: Number of times a real run may restart from its last checkpoint after a rank fails.
+        progress: True shows progress on stderr; by default it is shown if stderr is a terminal. A function is called
+            whenever a run starts or ends, with an object that has `done`, `total` and `text`.
 
-    Under torchrun, srun, mpirun or Ray Train, all processes call it with engine="real": they make one comparison, whose
-    workers are on all machines, and each gets the result.
-
-    Returns what came of each run, as far as it went: a run that fails does not end the others.
+    Returns:
+        The results of all runs, including partial ones. A failed run does not stop the others.
 
     Example:
         >>> found = compare(workload="alexnet", cluster="ethernet-10g", strategies=["synchronous", "dear"], workers=2)
         >>> [round(result.mean.step_time, 4) for result in found.results]
         [0.2016, 0.1962]
     """
-    with python_words():
+    with use_argument_names():
         if resume and out is None:
             raise ConfigurationError("resume continues the comparison in `out`: give its folder")
-        course = Course(
+        options = GridOptions(
             steps=steps,
             seed=seed,
             target_loss=target_loss,
@@ -92,12 +94,12 @@ def compare(
             out=None if out is None else Path(out),
             resume=resume,
             jobs=jobs,
-            patience=timeout,
+            timeout=timeout,
             max_restarts=max_restarts,
         )
 
-        def asked() -> list[Run]:
-            return runs(
+        def make_runs() -> list[Run]:
+            return expand_runs(
                 task=task,
                 workload=workload,
                 strategies=strategies,
@@ -106,41 +108,43 @@ def compare(
                 batch=batch,
                 engine=engine,
                 compute=compute,
-                shares=batch_split,
+                batch_split=batch_split,
             )
 
-        return _run_where_asked(grid_of(asked, course), progress)
+        return _run_on_all_processes(build_grid(make_runs, options), progress)
 
 
-def train(asked: Run, *, steps: int | None, seed: int, out: str | Path | None, progress: GivenProgress) -> Comparison:
-    """One run alone, without the run on one worker that its efficiency would be measured against."""
-    with python_words():
-        course = Course(steps=steps, seed=seed, out=None if out is None else Path(out))
-        return _run_where_asked(replace(grid_of(lambda: [asked], course), single=None), progress)
+def train_single_run(
+    training_run: Run, *, steps: int | None, seed: int, out: str | Path | None, progress: ProgressOption
+) -> Comparison:
+    """Execute one run, without the single-worker baseline that `compare` adds to compute efficiency."""
+    with use_argument_names():
+        options = GridOptions(steps=steps, seed=seed, out=None if out is None else Path(out))
+        return _run_on_all_processes(replace(build_grid(lambda: [training_run], options), single=None), progress)
 
 
-def _run_where_asked(grid: Grid, progress: GivenProgress) -> Comparison:
-    """Real runs of all processes of a launch are one comparison, which each of them gets."""
+def _run_on_all_processes(grid: Grid, progress: ProgressOption) -> Comparison:
+    """Run a grid. With the real engine, all launched processes take part and receive the result."""
 
-    def go() -> Comparison:
-        with if_wanted(progress, num_runs(grid)) as bar:
-            return run(grid, bar)
+    def execute() -> Comparison:
+        with make_progress(progress, num_runs(grid)) as bar:
+            return run_grid_and_clean_up(grid, bar)
 
-    if not isinstance(grid.engine, Real):
-        return go()
-    from geartrain.engines.launch.multinode.command import everywhere
+    if not isinstance(grid.engine, RealEngineFactory):
+        return execute()
+    from geartrain.engines.launch.multinode.command import run_across_launch
 
-    return everywhere(go)
+    return run_across_launch(execute)
 
 
-def run(grid: Grid, progress: Progress) -> Comparison:
-    """Run a grid, and take down the networks that were built for it."""
-    engines = grid.engine
+def run_grid_and_clean_up(grid: Grid, progress: ProgressReporter) -> Comparison:
+    """Run a grid, then tear down any emulated networks built for it."""
+    engine_factory = grid.engine
     try:
         comparison = run_grid(grid, progress)
     finally:
-        if isinstance(engines, Emulated):
-            engines.close()
-    if isinstance(engines, Simulated | Emulated):
-        comparison.notes = engines.report()
+        if isinstance(engine_factory, EmulatedEngineFactory):
+            engine_factory.close()
+    if isinstance(engine_factory, SimulatedEngineFactory | EmulatedEngineFactory):
+        comparison.notes = engine_factory.report()
     return comparison

@@ -1,4 +1,4 @@
-"""From runs to the grid that `compare` works through."""
+"""Builds the grid of runs that `compare` executes."""
 
 from __future__ import annotations
 
@@ -9,38 +9,38 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from geartrain.analysis.compare.grid import Grid
-from geartrain.api.engines import Emulated, Real, Simulated
-from geartrain.api.run import Run, traced
+from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
+from geartrain.api.run import Run, trace_task
 from geartrain.common.errors import ConfigurationError, RunError, TaskError
-from geartrain.common.read import noted
-from geartrain.common.resource_limits import MOST_SEED, check_whole, parallel_runs
+from geartrain.common.read import track_input_files
+from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.models.tracing.meta_device import check_room
-from geartrain.perf.trace.means import WARM_UP
+from geartrain.models.tracing.meta_device import check_models_fit
+from geartrain.perf.trace.means import WARMUP_STEPS
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Task, quality
-from geartrain.training.early_stopping import Targets
+from geartrain.training.core.worker import Task, evaluate_metrics
+from geartrain.training.early_stopping import StoppingTargets
 
 _Value = TypeVar("_Value")
 
-TASK_STEPS, TARGET_STEPS = 50, 500
-"""Default steps of a task, and with a target."""
+DEFAULT_TASK_STEPS, DEFAULT_STEPS_WITH_TARGET = 50, 500
+"""Default number of steps for a task, without and with a target."""
 
-WORKLOAD_STEPS, MOST_WORKLOAD_STEPS = 2, 200
-"""Default steps of a workload after the first, at least: whole cycles of all strategies, unless those are too many."""
+MIN_WORKLOAD_STEPS, MAX_WORKLOAD_STEPS = 2, 200
+"""Bounds on a workload's default steps after warm-up, which cover full cycles of all strategies if possible."""
 
-MEASURED_TIMES = "compute.json"
-"""In the folder of a grid: the times that computing was measured to take."""
+TIMINGS_FILE = "compute.json"
+"""Name of the file in a grid's folder that stores measured op timings."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Course:
-    """How runs go: how long, what ends them, what they leave. Arguments as of `geartrain.compare`.
+class GridOptions:
+    """Options shared by all runs of a grid: length, targets and outputs. See `geartrain.compare`.
 
     Args:
-        resized_from: numbers of workers that took the runs so far, where others go on with them.
-        asked: what the command line was asked, kept in `out` so that it need not be said again to go on.
+        resized_from: The previous worker counts, when resuming with different ones.
+        cli_options: The command-line options, saved in `out` so that resuming need not repeat them.
     """
 
     steps: int | None = None
@@ -53,142 +53,156 @@ class Course:
     out: Path | None = None
     resume: bool = False
     jobs: int | None = None
-    patience: str | None = None
+    timeout: str | None = None
     max_restarts: int = 0
     resized_from: Sequence[int] = ()
-    asked: Mapping[str, Any] = field(default_factory=dict)
+    cli_options: Mapping[str, Any] = field(default_factory=dict)
 
 
-def grid_of(asked: Callable[[], Sequence[Run]], course: Course) -> Grid:
-    """The grid of runs that differ in cluster, workers and strategy only; ConfigurationError when it cannot be.
+def build_grid(make_runs: Callable[[], Sequence[Run]], options: GridOptions) -> Grid:
+    """Build a grid of runs that differ only in cluster, worker count and strategy.
 
     Args:
-        asked: makes the runs; files of the user's own that are read on the way decide how runs go, and are noted.
+        make_runs: Creates the runs. The user files that it reads are fingerprinted and stored with the grid.
+
+    Raises:
+        ConfigurationError: If the runs or options are invalid.
     """
-    with noted() as files:
-        return replace(_grid(asked(), course), files=files)
+    with track_input_files() as files:
+        return replace(_grid_from_runs(make_runs(), options), files=files)
 
 
-def _grid(runs: Sequence[Run], course: Course) -> Grid:
+def _grid_from_runs(runs: Sequence[Run], options: GridOptions) -> Grid:
     first = runs[0]
-    task = first.task or _motions(first)
-    clusters = _each(run.cluster for run in runs)
-    # Also those that were given twice, which the grid refuses.
+    task = first.task or _as_meta_task(first)
+    clusters = _unique(run.cluster for run in runs)
+    # Keep duplicates, so that the grid can reject them.
     strategies = [run.strategy for run in runs if (run.cluster, run.workers) == (first.cluster, first.workers)]
     batches = {run.workers: run.batch for run in runs}
-    size = _check(first, task, batches, course)
-    engines = _engines(runs, course)
+    model_bytes = _validate_and_size_models(first, task, batches, options)
+    engine_factory = _make_engine_factory(runs, options)
     return Grid(
         task=task,
         subject=task.name,
-        workload=first.workload or traced(task, course.seed),
+        workload=first.workload or trace_task(task, options.seed),
         meta=first.task is None,
         strategies=strategies,
         clusters=clusters,
         ranks=list(batches),
-        engine=engines,
+        engine=engine_factory,
         engine_name=first.engine,
-        steps=_steps(first, strategies, course),
+        steps=_num_steps(first, strategies, options),
         batch=batches,
-        seed=course.seed,
-        roofline=engines.is_roofline,
+        seed=options.seed,
+        roofline=engine_factory.is_roofline,
         single=parse("single"),
-        out=course.out,
-        resume=course.resume,
-        resized_from=course.resized_from,
-        checkpoint_every=course.checkpoint_every,
-        targets=_targets(task, course),
-        jobs=_jobs(first, course, size),
-        asked=dict(course.asked),
+        out=options.out,
+        resume=options.resume,
+        resized_from=options.resized_from,
+        checkpoint_every=options.checkpoint_every,
+        targets=_make_stopping_targets(task, options),
+        jobs=_num_parallel_jobs(first, options, model_bytes),
+        asked=dict(options.cli_options),
         options={
             "task": first.subject if first.task else None,
             "workload": first.subject if first.workload else None,
             "depth": "numeric" if first.task else "shapes",
-            "compute": {cluster.name: engines.text(cluster) for cluster in clusters},
+            "compute": {cluster.name: engine_factory.compute_model_name(cluster) for cluster in clusters},
         },
     )
 
 
-def _motions(run: Run) -> Task:
-    """A workload as a task without numbers."""
+def _as_meta_task(run: Run) -> Task:
+    """Wrap the run's workload as a task that runs on meta tensors."""
     assert run.workload is not None, "a run has a workload or a task"
     return WorkloadTask(run.workload)
 
 
-def _each(values: Iterable[_Value]) -> list[_Value]:
-    """Every value once, in the order in which they come first."""
-    found: list[_Value] = []
+def _unique(values: Iterable[_Value]) -> list[_Value]:
+    """Return the distinct values in order of first appearance."""
+    unique_values: list[_Value] = []
     for value in values:
-        if value not in found:
-            found.append(value)
-    return found
+        if value not in unique_values:
+            unique_values.append(value)
+    return unique_values
 
 
-def _jobs(run: Run, course: Course, size: int) -> int:
-    """How many runs go on at a time. Each needs `size` bytes for its models, and about as many again (chosen)."""
-    if course.jobs is not None:
-        return course.jobs
-    return parallel_runs(2 * size) if run.engine == "simulated" else 1
+def _num_parallel_jobs(run: Run, options: GridOptions, model_bytes: int) -> int:
+    """Return how many runs to execute in parallel, assuming that each needs twice `model_bytes` of memory."""
+    if options.jobs is not None:
+        return options.jobs
+    return max_parallel_runs(2 * model_bytes) if run.engine == "simulated" else 1
 
 
-def _check(run: Run, task: Task, batches: Mapping[int, int], course: Course) -> int:
-    """The bytes that the models of a run take.
+def _validate_and_size_models(run: Run, task: Task, batches: Mapping[int, int], options: GridOptions) -> int:
+    """Validate the options and return the bytes that the model replicas of one run need.
 
-    ConfigurationError where the engine has no use for something, TaskError where there are too few samples.
+    Raises:
+        ConfigurationError: If an option does not apply to the engine.
+        TaskError: If the task has too few samples.
     """
-    if course.max_restarts and run.engine != "real":
+    if options.max_restarts and run.engine != "real":
         raise ConfigurationError(
-            f"--max-restarts {course.max_restarts} is for --engine real: leave it out. Simulated runs continue by "
+            f"--max-restarts {options.max_restarts} is for --engine real: leave it out. Simulated runs continue by "
             "themselves after what the cluster's [[events]] plan"
         )
-    if run.engine == "simulated" and course.patience:
+    if run.engine == "simulated" and options.timeout:
         raise ConfigurationError(
             "--timeout is for real time; a simulated run that cannot continue is ended at once, so leave it out"
         )
-    check_whole("--seed", course.seed, least=0, most=MOST_SEED)
+    check_int_range("--seed", options.seed, minimum=0, maximum=MAX_SEED)
     for workers, batch in batches.items():
-        if workers <= batch:  # what is not, the grid refuses
-            task.batches(0, workers, batch, course.seed)
-    return check_room(task, max(batches), "take fewer --ranks, or a smaller model", course.seed) if run.task else 0
+        if workers <= batch:  # the grid rejects the other case
+            task.batches(0, workers, batch, options.seed)
+    return (
+        check_models_fit(task, max(batches), "take fewer --ranks, or a smaller model", options.seed) if run.task else 0
+    )
 
 
-def _steps(run: Run, strategies: Sequence[Strategy], course: Course) -> int:
-    if course.steps is not None:
-        return course.steps
+def _num_steps(run: Run, strategies: Sequence[Strategy], options: GridOptions) -> int:
+    if options.steps is not None:
+        return options.steps
     if run.workload:
-        cycles = math.lcm(WORKLOAD_STEPS, *(strategy.cycle for strategy in strategies))
-        cycles = cycles if cycles <= MOST_WORKLOAD_STEPS else WORKLOAD_STEPS
-        settling = max(strategy.settles_after for strategy in strategies)
-        return WARM_UP + cycles * (1 + -(-settling // cycles))  # whole cycles of all, also where some leave out more
-    return TASK_STEPS if course.target_loss is None and course.target_metric is None else TARGET_STEPS
+        common_cycle = math.lcm(MIN_WORKLOAD_STEPS, *(strategy.cycle_steps for strategy in strategies))
+        common_cycle = common_cycle if common_cycle <= MAX_WORKLOAD_STEPS else MIN_WORKLOAD_STEPS
+        profiling_steps = max(strategy.profiling_steps for strategy in strategies)
+        # full cycles, even after skipping profiling steps
+        return WARMUP_STEPS + common_cycle * (1 + -(-profiling_steps // common_cycle))
+    return (
+        DEFAULT_TASK_STEPS
+        if options.target_loss is None and options.target_metric is None
+        else DEFAULT_STEPS_WITH_TARGET
+    )
 
 
-def _engines(runs: Sequence[Run], course: Course) -> Real | Simulated | Emulated:
+def _make_engine_factory(
+    runs: Sequence[Run], options: GridOptions
+) -> RealEngineFactory | SimulatedEngineFactory | EmulatedEngineFactory:
     first = runs[0]
     if first.engine == "real":
-        return Real(course.patience, course.max_restarts)
+        return RealEngineFactory(options.timeout, options.max_restarts)
     if first.engine == "emulated":
-        return Emulated(first.compute, course.patience)
-    return Simulated(runs, course.out / MEASURED_TIMES if course.out else None, course.resume)
+        return EmulatedEngineFactory(first.compute, options.timeout)
+    return SimulatedEngineFactory(runs, options.out / TIMINGS_FILE if options.out else None, options.resume)
 
 
-def _targets(task: Task, course: Course) -> Targets | None:
-    if course.target_loss is None and course.target_metric is None and not course.evaluate_every:
-        if course.charge_evaluation:
+def _make_stopping_targets(task: Task, options: GridOptions) -> StoppingTargets | None:
+    if options.target_loss is None and options.target_metric is None and not options.evaluate_every:
+        if options.charge_evaluation:
             raise ConfigurationError("--charge-evaluation has no effect without --target-metric or --evaluate-every")
         return None
-    if course.target_metric is not None and not isinstance(task, WorkloadTask) and not _has_metric(task, course.seed):
+    if options.target_metric is not None and not isinstance(task, WorkloadTask) and not _has_metric(task, options.seed):
         raise ConfigurationError(f"task {task.name!r} has no metric; give --target-loss instead")
-    return Targets(
-        loss=course.target_loss,
-        metric=course.target_metric,
-        evaluate_every=course.evaluate_every,
-        charge_evaluation=course.charge_evaluation,
+    return StoppingTargets(
+        loss=options.target_loss,
+        metric=options.target_metric,
+        evaluate_every=options.evaluate_every,
+        charge_evaluation=options.charge_evaluation,
     )
 
 
 def _has_metric(task: Task, seed: int) -> bool:
     try:
-        return bool(quality(task, task.model(seed)))
+        return bool(evaluate_metrics(task, task.model(seed)))
     except RunError as error:  # nothing runs yet
         raise TaskError(str(error)) from error

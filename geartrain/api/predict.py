@@ -1,22 +1,22 @@
-"""`geartrain.predict`."""
+"""Implements `geartrain.predict`, which estimates step time without training."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from geartrain.analysis.predict.answers import Predictions, answer_all
-from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
-from geartrain.api.run import LOCAL, questions, runs
-from geartrain.common.flag_names import python_words
+from geartrain.analysis.predict.predictions import Predictions, predict_all
+from geartrain.api.run import LOCAL, expand_runs, to_run_specs
+from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
+from geartrain.common.flag_names import use_argument_names
 from geartrain.perf.compute.compute import ComputeModel
 
 
 def predict(
     *,
-    workload: GivenWorkload | None = None,
-    task: GivenTask | None = None,
-    cluster: GivenCluster | Iterable[GivenCluster] = LOCAL,
-    strategies: GivenStrategy | Iterable[GivenStrategy] | None = None,
+    workload: WorkloadLike | None = None,
+    task: TaskLike | None = None,
+    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL,
+    strategies: StrategyLike | Iterable[StrategyLike] | None = None,
     workers: int | Iterable[int] = (1, 2, 4, 8),
     batch: int | None = None,
     batch_per_worker: int | None = None,
@@ -24,22 +24,24 @@ def predict(
     batch_split: str | None = None,
     simulate: bool = False,
 ) -> Predictions:
-    """Predict what a step takes and why, for every cluster, number of workers and strategy; nothing is trained.
+    """Predict and explain the cost of a step for each cluster, worker count and strategy, without training.
 
     Args:
-        workload, task, cluster, strategies, workers, batch, compute, shares: as of `geartrain.Run`, one or several.
-        batch_per_worker: samples of each worker, instead of `batch`.
-        simulated: simulate a few steps on shapes, where the default asks the strategies' closed forms.
+        workload, task, cluster, strategies, workers, batch, compute, batch_split: See `geartrain.Run`. `cluster`,
+        `strategies` and `workers` also accept several values.
+        batch_per_worker: Local batch size, as an alternative to `batch`.
+        simulate: Simulate a few steps on meta tensors instead of using the analytical models.
 
-    Returns a sequence of predictions; runs that cannot be are in its `failed`, with the reason.
+    Returns:
+        A sequence of predictions. Its `failed` attribute lists the infeasible runs with the reasons.
 
     Example:
         >>> found = predict(workload="resnet50", cluster="ethernet-10g", workers=[2, 4])
         >>> [round(one.efficiency, 2) for one in found]
         [0.62, 0.45]
     """
-    with python_words():
-        asked = runs(
+    with use_argument_names():
+        all_runs = expand_runs(
             workload=workload,
             task=task,
             cluster=cluster,
@@ -48,6 +50,6 @@ def predict(
             batch=batch,
             batch_per_worker=batch_per_worker,
             compute=compute,
-            shares=batch_split,
+            batch_split=batch_split,
         )
-        return answer_all(questions(asked), simulated=simulate)
+        return predict_all(to_run_specs(all_runs), simulated=simulate)

@@ -1,4 +1,4 @@
-"""How a long computation goes on, for people: a bar on a terminal, elsewhere a line for each run that has ended."""
+"""Progress reporting: a bar on a terminal, otherwise one line per finished run."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from rich.progress import (
 )
 from rich.progress import Progress as RichProgress
 
-from geartrain.perf.trace.progress import Progress, Silent
+from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 
 
 @dataclass(frozen=True)
-class Update:
-    """How far a long computation is, for a function that was given as `progress`.
+class ProgressUpdate:
+    """The argument passed to a `progress` callback.
 
     Attributes:
-        done, total: runs of a comparison, or points of a sweep; a plan does not know them, and has 0.
-        text: what has begun or ended, in a line; "" where there are too many to tell each.
+        done, total: Finished and total runs of a comparison, or points of a sweep. Both are 0 for `plan`.
+        text: One line describing what started or finished. Empty if there are too many items to describe.
     """
 
     done: int
@@ -35,26 +35,26 @@ class Update:
     text: str
 
 
-GivenProgress = bool | Callable[[Update], None] | None
-"""True: on standard error; None: there, if it is a terminal; a function: it is called with each `Update`."""
+ProgressOption = bool | Callable[[ProgressUpdate], None] | None
+"""True shows progress on stderr, None does so only on a terminal, and a function receives each `ProgressUpdate`."""
 
 
-class Calls:
-    """Calls a function of the user's."""
+class CallbackProgress:
+    """Reports progress to a user's callback."""
 
-    def __init__(self, total: int, tell: Callable[[Update], None]) -> None:
-        self._total, self._done, self._tell = total, 0, tell
+    def __init__(self, total: int, callback: Callable[[ProgressUpdate], None]) -> None:
+        self._total, self._done, self._callback = total, 0, callback
 
     def start(self, what: str) -> None:
-        self._tell(Update(self._done, self._total, what))
+        self._callback(ProgressUpdate(self._done, self._total, what))
 
     def done(self, what: str) -> None:
         self._done += 1
-        self._tell(Update(self._done, self._total, what))
+        self._callback(ProgressUpdate(self._done, self._total, what))
 
 
-class Bar:
-    """A bar over the runs of a grid, with the time that is left, estimated from the runs so far."""
+class BarProgress:
+    """Shows a progress bar over the runs of a grid, with the estimated time remaining."""
 
     def __init__(self, progress: RichProgress, task: TaskID) -> None:
         self._progress, self._task = progress, task
@@ -66,8 +66,8 @@ class Bar:
         self._progress.advance(self._task)
 
 
-class Lines:
-    """A line for each run that has ended."""
+class LineProgress:
+    """Prints one line for each finished run."""
 
     def __init__(self, total: int, console: Console) -> None:
         self._total, self._done, self._console = total, 0, console
@@ -82,10 +82,10 @@ class Lines:
 
 
 @contextmanager
-def shown(total: int, console: Console) -> Iterator[Progress]:
-    """Shows how `total` runs go on."""
+def console_progress(total: int, console: Console) -> Iterator[ProgressReporter]:
+    """Yield a reporter for `total` runs: a progress bar on a terminal, otherwise plain lines."""
     if not console.is_terminal:
-        yield Lines(total, console)
+        yield LineProgress(total, console)
         return
     columns = (
         SpinnerColumn(),
@@ -97,18 +97,18 @@ def shown(total: int, console: Console) -> Iterator[Progress]:
         TextColumn("{task.description}", markup=False),
     )
     with RichProgress(*columns, console=console, transient=True) as progress:
-        yield Bar(progress, progress.add_task("", total=total))
+        yield BarProgress(progress, progress.add_task("", total=total))
 
 
 @contextmanager
-def if_wanted(wanted: GivenProgress, total: int) -> Iterator[Progress]:
-    """Where the user wants it, see `GivenProgress`."""
-    if callable(wanted):
-        yield Calls(total, wanted)
+def make_progress(option: ProgressOption, total: int) -> Iterator[ProgressReporter]:
+    """Yield the progress reporter that a `progress` argument selects; see `ProgressOption`."""
+    if callable(option):
+        yield CallbackProgress(total, option)
         return
     console = Console(stderr=True, highlight=False)
-    if wanted or (wanted is None and console.is_terminal):
-        with shown(total, console) as progress:
+    if option or (option is None and console.is_terminal):
+        with console_progress(total, console) as progress:
             yield progress
     else:
-        yield Silent()
+        yield NullProgress()

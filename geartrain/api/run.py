@@ -1,4 +1,4 @@
-"""`Run`: one training run as a value; everything that is asked or done begins with it."""
+"""`Run`, the immutable description of a training run on which the rest of the API is built."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
-from geartrain.analysis.predict.answers import answer, explained
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.question import Question
-from geartrain.api import given
-from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
-from geartrain.common.errors import ConfigurationError, UnknownName
-from geartrain.common.flag_names import python_words
-from geartrain.common.resource_limits import check_whole
+from geartrain.analysis.predict.predictions import predict_one, with_explanation
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.api import user_args
+from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.flag_names import use_argument_names
+from geartrain.common.resource_limits import check_int_range
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.load import LOCAL as LOCAL
 from geartrain.perf.compute.compute import ComputeModel, parse_compute
-from geartrain.perf.compute.table import Table
+from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Task
 
 if TYPE_CHECKING:
     from geartrain.analysis.compare.runner import Comparison
-    from geartrain.api.progress import GivenProgress
+    from geartrain.api.progress import ProgressOption
 
-SAMPLES_PER_WORKER = 32
-"""The default batch: so many for each worker of a run, whatever else is asked beside it."""
+DEFAULT_BATCH_PER_WORKER = 32
+"""Default local batch size. The default global batch is this times the run's own worker count."""
 
 MEASURED = "measured"
 ROOFLINE = "roofline"
@@ -38,26 +38,27 @@ EngineName = Literal["emulated", "real", "simulated"]
 
 @dataclass(frozen=True, kw_only=True, init=False, repr=False)
 class Run:
-    """A training run: what is trained, on which machines, how, and by how many workers.
+    """A training run, defined by a model, a cluster, a strategy and a number of workers.
 
-    Each argument takes a name, an object or, where there are files, a path. What cannot be is refused here, before
-    anything runs; whether the cluster has room for all workers is asked when something is done with the run.
+    Arguments accept names, objects and, where applicable, file paths. They are validated on construction, except that
+    the cluster's capacity is checked only when the run is used.
 
     Args:
-        workload: the shape of a model, without numbers: "resnet50", "gpt2:dtype=bf16", "hf:ID", "FILE.py:FUNCTION", a
-            `geartrain.Model` or a module that has its `example_input_array`.
-        task: instead of a workload, a model with data that is really trained: "digits", "FILE.py:CLASS", or a `Task`.
-        cluster: a preset ("ethernet-10g"), a TOML file, or a `Cluster`.
-        strategy: "dasgd:period=4", `geartrain.DaSGD(period=4)`. Default: synchronous; of one worker, single.
-        workers: how many train; servers are extra.
-        batch: samples per step of all workers together. Default: 32 for each worker.
-        engine: what runs it: "simulated" under a virtual clock, "real" on processes of this machine, "emulated" on
-            processes of this machine behind links as slow as the cluster's.
-        compute: what prices computing in virtual time: "roofline", "measured", "constant:10 us", "table:FILE",
-            "profile:FILE", or a `ComputeModel`. Default: measured for a task on the cluster "local", else roofline;
-            None, real time, where the engine does not simulate.
-        shares: how each batch is dealt to the workers: "equal", or "speed", in proportion to the speed of their
-            devices. Default: as the cluster file says; equal if it says nothing.
+        workload: A model for timing only, without weights or data: "resnet50", "gpt2:dtype=bf16", "hf:ID",
+            "FILE.py:FUNCTION", a `geartrain.Model`, or a module with an `example_input_array`.
+        task: A model with data to actually train, instead of a workload: "digits", "FILE.py:CLASS", or a `Task`.
+        cluster: A preset ("ethernet-10g"), a TOML file, or a `Cluster`.
+        strategy: For example "dasgd:period=4" or `geartrain.DaSGD(period=4)`. Default: "synchronous", or "single" for
+            one worker.
+        workers: Number of training ranks, not counting servers.
+        batch: Global batch size. Default: 32 per worker.
+        engine: "simulated" runs in virtual time, "real" runs local processes, and "emulated" runs local processes over
+            links throttled to match the cluster.
+        compute: Estimator of compute time: "roofline", "measured", "constant:10 us", "table:FILE", "profile:FILE", or a
+            `ComputeModel`. Default in simulation: "measured" for a task on the cluster "local", otherwise "roofline".
+            Other engines default to real time.
+        batch_split: "equal" splits each batch evenly, "speed" in proportion to device speed. Default: the cluster
+            file's value, otherwise "equal".
 
     Example:
         >>> Run(workload="resnet50", cluster="ethernet-10g", workers=2)
@@ -65,7 +66,7 @@ class Run:
     """
 
     workload: Workload | None
-    task: Task | None = field(hash=False)  # tasks of a user's own may have no hash
+    task: Task | None = field(hash=False)  # user-defined tasks may be unhashable
     cluster: Cluster
     strategy: Strategy
     workers: int
@@ -73,15 +74,15 @@ class Run:
     engine: EngineName
     compute: str | ComputeModel | None
 
-    @python_words()
+    @use_argument_names()
     def __init__(
         self,
         *,
         workers: int,
-        workload: GivenWorkload | None = None,
-        task: GivenTask | None = None,
-        cluster: GivenCluster = LOCAL,
-        strategy: GivenStrategy | None = None,
+        workload: WorkloadLike | None = None,
+        task: TaskLike | None = None,
+        cluster: ClusterLike = LOCAL,
+        strategy: StrategyLike | None = None,
         batch: int | None = None,
         engine: str = "simulated",
         compute: str | ComputeModel | None = None,
@@ -89,16 +90,16 @@ class Run:
     ) -> None:
         if (task is None) == (workload is None):
             raise ConfigurationError("give either --task or --workload, e.g. --task digits or --workload resnet50")
-        workers = given.the_workers(workers)
+        workers = user_args.resolve_worker_count(workers)
         if strategy is None:
             strategy = "single" if workers == 1 else "synchronous"
         values = {
-            "workload": None if workload is None else given.the_workload(workload),
-            "task": None if task is None else given.the_task(task),
-            "cluster": given.the_cluster(cluster, batch_split),
-            "strategy": given.the_strategy(strategy),
+            "workload": None if workload is None else user_args.resolve_workload(workload),
+            "task": None if task is None else user_args.resolve_task(task),
+            "cluster": user_args.resolve_cluster(cluster, batch_split),
+            "strategy": user_args.resolve_strategy(strategy),
             "workers": workers,
-            "batch": SAMPLES_PER_WORKER * workers if batch is None else _batch(batch),
+            "batch": DEFAULT_BATCH_PER_WORKER * workers if batch is None else _validate_batch_size(batch),
             "engine": engine,
             "compute": compute,
         }
@@ -108,15 +109,15 @@ class Run:
         if compute is None and engine == "simulated":
             object.__setattr__(self, "compute", default_compute(self.task, self.cluster))
         elif compute is not None and not (compute == MEASURED and self.task):
-            model_of(compute)  # a mistake shows now
+            resolve_compute_model(compute)  # validate early
 
     @property
     def subject(self) -> str:
-        """What is trained, in the words that stand for it."""
-        return self.workload.name if self.workload else given.task_text(self.task)
+        """The name of the workload or task, with its options."""
+        return self.workload.name if self.workload else user_args.format_task(self.task)
 
     def __repr__(self) -> str:
-        shown = {
+        arguments = {
             "workload" if self.workload else "task": self.subject,
             "cluster": self.cluster.name,
             "strategy": str(self.strategy),
@@ -124,163 +125,179 @@ class Run:
             "batch": self.batch,
         }
         if self.engine != "simulated":
-            shown["engine"] = self.engine
+            arguments["engine"] = self.engine
         if self.compute is not None and str(self.compute) != default_compute(self.task, self.cluster):
-            shown["compute"] = str(self.compute)
-        return f"Run({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+            arguments["compute"] = str(self.compute)
+        return f"Run({', '.join(f'{name}={value!r}' for name, value in arguments.items())})"
 
-    def question(self) -> Question:
-        """What `predict`, `sweep` and `plan` ask: the run with the shape of its step and the price of computing."""
-        return questions([self])[0]
+    def to_spec(self) -> RunSpec:
+        """Return the `RunSpec` used by `predict`, `sweep` and `plan`, with workload and compute model resolved."""
+        return to_run_specs([self])[0]
 
     def train(
-        self, *, steps: int | None = None, seed: int = 0, out: str | Path | None = None, progress: GivenProgress = None
+        self, *, steps: int | None = None, seed: int = 0, out: str | Path | None = None, progress: ProgressOption = None
     ) -> Comparison:
-        """Run it on its engine; of a workload, the steps are simulated on shapes.
+        """Execute the run on its engine. A workload is simulated on meta tensors.
 
         Args:
-            steps, seed, out, progress: as of `geartrain.compare`.
+            steps, seed, out, progress: See `geartrain.compare`.
 
         Example:
             >>> Run(task="digits", cluster="ethernet-1g", workers=2).train(steps=20).results[0].steps
             20
         """
-        from geartrain.api.compare import train  # which is made of runs
+        from geartrain.api.compare import train_single_run  # avoids a circular import
 
-        return train(self, steps=steps, seed=seed, out=out, progress=progress)
+        return train_single_run(self, steps=steps, seed=seed, out=out, progress=progress)
 
     def predict(self, *, simulate: bool = False) -> Prediction:
-        """What a step takes, what it needs of memory, energy and money, what bounds it and what would help.
+        """Predict a step's time, memory, energy and cost, its bottleneck, and which changes would help.
 
         Args:
-            simulated: simulate a few steps on shapes, where the default asks the strategy's closed form.
+            simulate: Simulate a few steps on meta tensors instead of using the analytical model.
 
-        Raises PlacementError where the cluster has too few devices, StrategyError where the strategy cannot train this.
+        Raises:
+            PlacementError: If the cluster has too few devices.
+            StrategyError: If the strategy cannot train this model.
 
         Example:
             >>> run = Run(workload="resnet50", cluster="ethernet-10g", workers=2)
             >>> round(run.predict().step_time, 4)
             0.1107
         """
-        with python_words():
-            return explained(answer(self.question(), simulated=simulate))
+        with use_argument_names():
+            return with_explanation(predict_one(self.to_spec(), simulated=simulate))
 
 
-def runs(
+def expand_runs(
     *,
-    workload: GivenWorkload | None = None,
-    task: GivenTask | None = None,
-    cluster: GivenCluster | Iterable[GivenCluster] = LOCAL,
-    strategies: GivenStrategy | Iterable[GivenStrategy] | None = None,
+    workload: WorkloadLike | None = None,
+    task: TaskLike | None = None,
+    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL,
+    strategies: StrategyLike | Iterable[StrategyLike] | None = None,
     workers: int | Iterable[int],
     batch: int | None = None,
     batch_per_worker: int | None = None,
     engine: str = "simulated",
     compute: str | ComputeModel | None = None,
-    shares: str | None = None,
+    batch_split: str | None = None,
 ) -> list[Run]:
-    """A run for each cluster, number of workers and strategy, in this order; arguments as of `Run`, one or several."""
+    """Return a `Run` for each combination of cluster, worker count and strategy, nested in that order."""
     if batch is not None and batch_per_worker is not None:
         raise ConfigurationError(
             "--batch is the total over all workers, --batch-per-worker that of each: give one of them"
         )
-    each = None if batch_per_worker is None else _batch(batch_per_worker)
-    named: Sequence[Strategy | None] = [None] if strategies is None else given.several_strategies(strategies)
-    shape = None if workload is None else given.the_workload(workload)
-    trained = None if task is None else given.the_task(task)
+    local_batch = None if batch_per_worker is None else _validate_batch_size(batch_per_worker)
+    strategy_list: Sequence[Strategy | None] = (
+        [None] if strategies is None else user_args.resolve_strategies(strategies)
+    )
+    resolved_workload = None if workload is None else user_args.resolve_workload(workload)
+    resolved_task = None if task is None else user_args.resolve_task(task)
     return [
         Run(
-            workload=shape,
-            task=trained,
-            cluster=machines,
+            workload=resolved_workload,
+            task=resolved_task,
+            cluster=resolved_cluster,
             strategy=strategy,
             workers=count,
-            batch=batch if each is None else each * count,
+            batch=batch if local_batch is None else local_batch * count,
             engine=engine,
             compute=compute,
-            batch_split=shares,
+            batch_split=batch_split,
         )
-        for machines in given.several_clusters(cluster)
-        for count in given.several_workers(workers)
-        for strategy in named
+        for resolved_cluster in user_args.resolve_clusters(cluster)
+        for count in user_args.resolve_worker_counts(workers)
+        for strategy in strategy_list
     ]
 
 
-def questions(runs: Sequence[Run]) -> list[Question]:
-    """The runs as questions to the closed forms and to simulations on shapes; one task is traced and measured once."""
-    shapes: dict[int, Workload] = {}
-    measured: dict[int, ComputeModel] = {}
-    return [_question(run, runs, shapes, measured) for run in runs]
+def to_run_specs(runs: Sequence[Run]) -> list[RunSpec]:
+    """Convert runs to `RunSpec`s for prediction. Each task is traced and measured only once."""
+    workload_cache: dict[int, Workload] = {}
+    compute_model_cache: dict[int, ComputeModel] = {}
+    return [_to_run_spec(run, runs, workload_cache, compute_model_cache) for run in runs]
 
 
-def _question(
-    run: Run, runs: Sequence[Run], shapes: dict[int, Workload], measured: dict[int, ComputeModel]
-) -> Question:
-    task, shape = run.task, run.workload
+def _to_run_spec(
+    run: Run, runs: Sequence[Run], workload_cache: dict[int, Workload], compute_model_cache: dict[int, ComputeModel]
+) -> RunSpec:
+    task, workload = run.task, run.workload
     if task is not None:
-        shape = shapes.get(id(task)) or shapes.setdefault(id(task), traced(task))
-    assert shape is not None, "a run has a workload or a task"
+        workload = workload_cache.get(id(task)) or workload_cache.setdefault(id(task), trace_task(task))
+    assert workload is not None, "a run has a workload or a task"
     compute = default_compute(task, run.cluster) if run.compute is None else run.compute
     if compute == MEASURED and task is not None:
-        if id(task) not in measured:
-            sizes = {size for one in runs if one.task is task for size in shares(one.batch, one.workers)}
-            measured[id(task)] = model_of(MEASURED, lambda: _measured(task, sizes))
-        model = measured[id(task)]
+        if id(task) not in compute_model_cache:
+            sizes = {
+                size
+                for other in runs
+                if other.task is task
+                for size in distinct_local_batch_sizes(other.batch, other.workers)
+            }
+            compute_model_cache[id(task)] = resolve_compute_model(MEASURED, lambda: _measure_op_times(task, sizes))
+        compute_model = compute_model_cache[id(task)]
     else:
-        model = model_of(compute)
-    return Question(
-        workload=shape, cluster=run.cluster, strategy=run.strategy, ranks=run.workers, batch=run.batch, model=model
+        compute_model = resolve_compute_model(compute)
+    return RunSpec(
+        workload=workload,
+        cluster=run.cluster,
+        strategy=run.strategy,
+        ranks=run.workers,
+        batch=run.batch,
+        compute_model=compute_model,
     )
 
 
-def traced(task: Task, seed: int = 0) -> Workload:
-    """The shape of a task's step."""
-    from geartrain.models.tasks.shape import task_shape  # which takes long to load
+def trace_task(task: Task, seed: int = 0) -> Workload:
+    """Trace one training step of `task` and return it as a `Workload`."""
+    from geartrain.models.tasks.workload_cache import cached_task_workload  # slow to import
 
-    return task_shape(task, seed)
+    return cached_task_workload(task, seed)
 
 
-def _measured(task: Task, sizes: set[int]) -> Table:
-    from geartrain.analysis.calibration.op_timing import measure_table  # likewise
+def _measure_op_times(task: Task, sizes: set[int]) -> TimingTable:
+    from geartrain.analysis.calibration.op_timing import measure_table  # slow to import
 
     return measure_table(task, sorted(sizes))
 
 
-def shares(batch: int, workers: int) -> set[int]:
-    """How many samples a worker takes at once: two numbers where the batch does not divide."""
+def distinct_local_batch_sizes(batch: int, workers: int) -> set[int]:
+    """Return the local batch sizes of an even split: one value, or two if the batch does not divide."""
     return {size for size in (batch // workers, -(-batch // workers)) if size}
 
 
 def default_compute(task: Task | None, cluster: Cluster) -> str:
-    """What prices computing where nothing was said: this machine is measured, others have data sheets."""
+    """Return the default compute model: "measured" for a task on this machine, otherwise "roofline"."""
     return MEASURED if task is not None and cluster.name == LOCAL else ROOFLINE
 
 
-def model_of(compute: str | ComputeModel, measure: Callable[[], Table] | None = None) -> ComputeModel:
-    """The model that prices computing.
+def resolve_compute_model(
+    compute: str | ComputeModel, measure: Callable[[], TimingTable] | None = None
+) -> ComputeModel:
+    """Return the `ComputeModel` for a string or compute model object.
 
     Args:
-        measure: makes a table of this machine, for "measured"; refused where nothing can be run.
+        measure: Measures op timings on this machine. If None, "measured" is rejected.
     """
     if isinstance(compute, ComputeModel):
         return compute
     if isinstance(compute, str):
         return parse_compute(compute, measure)
-    raise given.refused("compute", compute, "a string like 'roofline' or a ComputeModel")
+    raise user_args.argument_type_error("compute", compute, "a string like 'roofline' or a ComputeModel")
 
 
-def _batch(batch: int) -> int:
-    count = given.whole("batch", batch)
+def _validate_batch_size(batch: int) -> int:
+    count = user_args.require_int("batch", batch)
     if count < 1:
         raise ConfigurationError(f"--batch {count}: a step needs at least 1 sample")
-    check_whole("--batch", count)
+    check_int_range("--batch", count)
     return count
 
 
 def _check_engine(run: Run) -> None:
-    """ConfigurationError where an engine cannot run this."""
+    """Raise `ConfigurationError` if the run's engine is unknown or incompatible with its other arguments."""
     if run.engine not in get_args(EngineName):
-        raise UnknownName("engine", run.engine, get_args(EngineName))
+        raise UnknownNameError("engine", run.engine, get_args(EngineName))
     if run.engine == "simulated":
         return
     if run.workload:

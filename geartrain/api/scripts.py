@@ -1,4 +1,4 @@
-"""Scripts of a user's own: the world of a rank."""
+"""Implements `geartrain.init`, which gives a user's script its `Context`."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from geartrain.training.core.context import Context
 
 
 def init() -> Context:
-    """The world of this rank, in a script of your own.
+    """Initialize distributed training in your own script and return this rank's `Context`.
 
-    Under torchrun, srun, mpirun, Ray Train or a PyTorchJob, and under `geartrain run`: the processes of the run, on the
-    backend of the default process group. The group is made here if the script has not made it, with NCCL where each
-    rank has a CUDA device of its own, else gloo; a line on standard error says what was found. Under
-    `geartrain simulate`: the simulated rank. Without a launcher: a world of one.
+    Under torchrun, srun, mpirun, Ray Train, a PyTorchJob or `geartrain run`, the context covers all launched processes
+    and uses the backend of the default process group. If the script has not created that group, it is created here:
+    with NCCL if each rank has its own CUDA device, otherwise with Gloo. A line on stderr reports the detected setup.
+    Under `geartrain simulate`, this returns the simulated rank's context. Without a launcher, the world size is 1.
 
-    All ranks call it at the same point, for it makes a group; later calls give the same context, until the default
-    group is another.
+    All ranks must call this at the same point, because it creates a process group. Later calls return the same context
+    until the default group changes.
 
     Example:
         ctx = geartrain.init()
@@ -27,13 +27,13 @@ def init() -> Context:
 
 
 def _simulated_context() -> Context | None:
-    if "geartrain.engines.simulated" not in sys.modules:  # a process that simulates has loaded it
+    if "geartrain.engines.simulated" not in sys.modules:  # always imported in a simulation
         return None
-    from geartrain.engines.simulated.core.scheduler import current_activity
+    from geartrain.engines.simulated.core.scheduler import current_sim_thread
     from geartrain.engines.simulated.script.context import rank_context
 
-    activity = current_activity()
-    if activity is not None:  # a rank of an engine, which has given it a context
-        context: Context = activity.state.rank.context
+    sim_thread = current_sim_thread()
+    if sim_thread is not None:  # a simulated rank thread, which already has a context
+        context: Context = sim_thread.state.rank.context
         return context
     return rank_context()

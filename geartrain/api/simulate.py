@@ -1,15 +1,15 @@
-"""`geartrain.simulate`."""
+"""Implements `geartrain.simulate`, which runs a torchrun script on a simulated cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.api import given
-from geartrain.api.given import GivenCluster
-from geartrain.api.run import LOCAL, ROOFLINE, model_of
+from geartrain.api import user_args
+from geartrain.api.run import LOCAL, ROOFLINE, resolve_compute_model
 from geartrain.api.script_run import ScriptRun, check_script
-from geartrain.common.flag_names import python_words
+from geartrain.api.user_args import ClusterLike
+from geartrain.common.flag_names import use_argument_names
 from geartrain.engines.simulated.script.run import simulate_script
 from geartrain.perf.compute.compute import ComputeModel
 
@@ -18,7 +18,7 @@ def simulate(
     script: str | Path,
     args: Sequence[object] = (),
     *,
-    cluster: GivenCluster = LOCAL,
+    cluster: ClusterLike = LOCAL,
     workers: int = 4,
     compute: str | ComputeModel = ROOFLINE,
     module: bool = False,
@@ -26,37 +26,38 @@ def simulate(
     seed: int | None = None,
     fake_cuda: bool | None = None,
 ) -> ScriptRun:
-    """Run a torchrun script on a simulated cluster, and show where its time goes.
+    """Run a torchrun script on a simulated cluster and report where its time goes.
 
     Args:
-        script: a Python file, which is run unchanged on every rank; its tensors are real, its time is computed.
-        args: what it finds behind its name in `sys.argv`.
-        cluster, compute: as of `geartrain.Run`; what this machine takes cannot be measured of a script.
-        workers: ranks that it runs on.
-        module: `script` is the name of a module, as after `python -m`.
-        real_clock: leave the script's own clock alone.
-        seed: of the ranks' random states, to repeat a run. Default: another one in each run.
-        fake_cuda: let the script have the cluster's GPUs, computed on the CPU. Default: where there is no GPU.
+        script: A Python file, run unchanged on every rank. Tensors are real; only time is simulated.
+        args: The script's command-line arguments.
+        cluster, compute: See `geartrain.Run`. `compute="measured"` is not supported for scripts.
+        workers: Number of ranks.
+        module: Treat `script` as a module name, like `python -m`.
+        real_clock: Let the script see real time instead of virtual time.
+        seed: Seed for the ranks' RNG states, to reproduce a run. Default: a new seed each time.
+        fake_cuda: Give the script the cluster's GPUs, backed by the CPU. Default: on if this machine has no GPU.
 
-    Raises ScriptError where the script cannot run here; RankFailed, DeadlockError or CollectiveMismatch for what goes
-    wrong while it runs.
+    Raises:
+        ScriptError: If the script cannot be simulated.
+        RankFailed, DeadlockError, CollectiveMismatch: If the script fails while running.
 
     Example:
         >>> simulate("train.py", ["--epochs", 2], cluster="ethernet-10g", workers=8).time  # doctest: +SKIP
     """
-    with python_words():
-        ranks = given.whole("workers", workers)
+    with use_argument_names():
+        ranks = user_args.require_int("workers", workers)
         check_script(script, ranks, module=module, simulated=True)
-        machines, model = given.the_cluster(cluster), model_of(compute)
+        resolved_cluster, compute_model = user_args.resolve_cluster(cluster), resolve_compute_model(compute)
         record = simulate_script(
             str(script),
-            [str(one) for one in args],
-            machines,
+            [str(arg) for arg in args],
+            resolved_cluster,
             ranks,
-            compute=model,
+            compute=compute_model,
             real_clock=real_clock,
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
         )
-        return ScriptRun(record, model.report())
+        return ScriptRun(record, compute_model.report())

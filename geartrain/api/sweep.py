@@ -1,4 +1,4 @@
-"""`geartrain.sweep`."""
+"""Implements `geartrain.sweep`, which predicts strategies over a range of one or two parameters."""
 
 from __future__ import annotations
 
@@ -6,57 +6,58 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from geartrain.analysis.predict.closed import predict
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.simulated import simulate
 from geartrain.analysis.sweep.axis import OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_vary
 from geartrain.analysis.sweep.result import Sweep
 from geartrain.analysis.sweep.runner import run_sweep
-from geartrain.api import given
-from geartrain.api.given import GivenCluster, GivenStrategy, GivenTask, GivenWorkload
-from geartrain.api.progress import GivenProgress, if_wanted
-from geartrain.api.run import questions, runs
+from geartrain.api import user_args
+from geartrain.api.progress import ProgressOption, make_progress
+from geartrain.api.run import expand_runs, to_run_specs
+from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import python_words
+from geartrain.common.flag_names import use_argument_names
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.trace.progress import Progress
-from geartrain.training.core.strategy_format import written
+from geartrain.perf.trace.progress import ProgressReporter
+from geartrain.training.core.strategy_format import format_options
 
-STRATEGIES = "synchronous,parameter_server,dear"
-"""What is swept unless strategies are given."""
+DEFAULT_STRATEGIES = "synchronous,parameter_server,dear"
+"""The strategies that `sweep` predicts by default."""
 
-MOST_POINTS = 20_000
-"""Of a sweep: a picture shows no more, and half an hour computes no more (chosen)."""
+MAX_POINTS = 20_000
+"""Maximum points in a sweep, chosen as about what a plot can show and half an hour can compute."""
 
-_KEYS = {"workers": "ranks"}
+_AXIS_KEY_BY_ARGUMENT = {"workers": "ranks"}
 
 
 def sweep(
     vary: str | Mapping[str, str | Iterable[AxisValue]],
     *,
-    workload: GivenWorkload | None = None,
-    task: GivenTask | None = None,
-    cluster: GivenCluster = "ethernet-10g",
-    strategies: GivenStrategy | Iterable[GivenStrategy] = STRATEGIES,
+    workload: WorkloadLike | None = None,
+    task: TaskLike | None = None,
+    cluster: ClusterLike = "ethernet-10g",
+    strategies: StrategyLike | Iterable[StrategyLike] = DEFAULT_STRATEGIES,
     workers: int = 8,
     batch: int | None = None,
     batch_per_worker: int | None = None,
     compute: str | ComputeModel | None = None,
     batch_split: str | None = None,
     simulate: bool = False,
-    progress: GivenProgress = None,
+    progress: ProgressOption = None,
 ) -> Sweep:
-    """Predict every strategy along one or two things that vary: who wins where, and where more machines begin to pay.
+    """Predict each strategy while varying one or two parameters, to see which wins where and when scaling pays.
 
     Args:
-        vary: what varies -> its values, once or twice: {"links.rate": "1Gbit/s..100Gbit/s", "workers": [2, 8, 32]}. A
-            range has 25 values, with ":7" behind it 7; whole numbers are doubled. Keys are "workers", "batch",
-            "batch_per_worker", "strategy.SETTING", "links.rate", "device.flops" and any other place of a cluster file.
-        workload, task, cluster, strategies, workers, batch, compute, shares: as of `geartrain.Run`, where they do not
-            vary.
-        batch_per_worker: samples of each worker, instead of `batch`; 32 where neither is given.
-        simulated: simulate every point on shapes, where the default asks the strategies' closed forms.
-        progress: as of `geartrain.compare`. Default: show it where standard error is a terminal.
+        vary: Maps one or two parameters to their values, e.g. `{"links.bandwidth": "1Gbit/s..100Gbit/s", "workers": [2,
+            8, 32]}`. A range has 25 values, or N with the suffix ":N"; integer ranges double at each step. Keys are
+            "workers", "batch", "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops", or any other
+            key of a cluster file.
+        workload, task, cluster, strategies, workers, batch, compute, batch_split: Values for the parameters that are
+        not varied; see `geartrain.Run`.
+        batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32.
+        simulate: Simulate each point on meta tensors instead of using the analytical models.
+        progress: See `geartrain.compare`.
 
     Example:
         >>> vary = {"links.bandwidth": ["1Gbit/s", "100Gbit/s"]}
@@ -64,36 +65,36 @@ def sweep(
         >>> len(found.grid.points)
         2
     """
-    with python_words():
-        ready = prepared(
-            _texts(vary),
+    with use_argument_names():
+        prepared_sweep = prepare_sweep(
+            _axis_strings(vary),
             workload=workload,
             task=task,
-            cluster=given.the_cluster(cluster),
+            cluster=user_args.resolve_cluster(cluster),
             strategies=strategies,
-            workers=given.the_workers(workers),
+            workers=user_args.resolve_worker_count(workers),
             batch=batch,
             batch_per_worker=batch_per_worker,
             compute=compute,
-            shares=batch_split,
+            batch_split=batch_split,
             simulated=simulate,
         )
-        with if_wanted(progress, ready.num_points) as bar:
-            return ready.run(bar)
+        with make_progress(progress, prepared_sweep.num_points) as bar:
+            return prepared_sweep.run(bar)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Prepared:
-    """A sweep that has been checked.
+class PreparedSweep:
+    """A validated sweep that is ready to run.
 
     Attributes:
-        base: the same run with each strategy.
-        axes: what varies.
-        batch: the global batch, if it stays the same for all numbers of workers.
-        simulated: every point is simulated.
+        base_specs: The base run, once per strategy.
+        axes: The parameters to vary.
+        batch: The global batch size, if it is the same for all worker counts.
+        simulated: Whether to simulate each point.
     """
 
-    base: Sequence[Question]
+    base_specs: Sequence[RunSpec]
     axes: Sequence[SweepAxis]
     batch: int | None
     simulated: bool
@@ -102,53 +103,53 @@ class Prepared:
     def num_points(self) -> int:
         return _num_points(self.axes)
 
-    def run(self, progress: Progress) -> Sweep:
-        """Ask the questions at every point."""
+    def run(self, progress: ProgressReporter) -> Sweep:
+        """Predict every strategy at every point of the sweep."""
         swept = run_sweep(
-            self.base,
+            self.base_specs,
             self.axes,
             predict_fn=simulate if self.simulated else predict,
             weak_scaling=self.batch is None,
             on_point_done=lambda: progress.done(""),
         )
-        first = self.base[0]
+        first = self.base_specs[0]
         return Sweep(
             swept,
             title=f"{first.workload.name} on {first.cluster.name}",
-            setup=self._machine(),
+            setup=self._describe_setup(),
             estimator="simulated" if self.simulated else "analytical model",
         )
 
-    def _machine(self) -> str:
-        one = self.base[0]
-        how = "simulated on meta tensors" if self.simulated else "by the analytical model"
-        each = f"{one.batch // one.ranks} samples each"
-        samples = each if self.batch is None else f"a global batch of {self.batch}"
+    def _describe_setup(self) -> str:
+        spec = self.base_specs[0]
+        estimator = "simulated on meta tensors" if self.simulated else "by the analytical model"
+        per_worker = f"{spec.batch // spec.ranks} samples each"
+        samples = per_worker if self.batch is None else f"a global batch of {self.batch}"
         return (
-            f"{one.workload.name} on {one.cluster.name} ({one.cluster.summary or one.cluster.source}), "
-            f"{one.ranks} workers with {samples} unless that is varied; {how}, compute model: {one.model}."
+            f"{spec.workload.name} on {spec.cluster.name} ({spec.cluster.summary or spec.cluster.source}), "
+            f"{spec.ranks} workers with {samples} unless that is varied; {estimator}, compute model: {spec.compute_model}."
         )
 
 
-def prepared(
+def prepare_sweep(
     vary: Sequence[str],
     *,
-    workload: GivenWorkload | None,
-    task: GivenTask | None,
-    cluster: GivenCluster | Iterable[GivenCluster],
-    strategies: GivenStrategy | Iterable[GivenStrategy],
+    workload: WorkloadLike | None,
+    task: TaskLike | None,
+    cluster: ClusterLike | Iterable[ClusterLike],
+    strategies: StrategyLike | Iterable[StrategyLike],
     workers: int,
     batch: int | None,
     batch_per_worker: int | None,
     compute: str | ComputeModel | None,
     simulated: bool,
-    shares: str | None,
-) -> Prepared:
-    """A sweep from its arguments; `vary` as on the command line. ConfigurationError when it cannot be."""
+    batch_split: str | None,
+) -> PreparedSweep:
+    """Validate a sweep's arguments, with `vary` in command-line syntax. Raises `ConfigurationError` if invalid."""
     axes = [parse_vary(text) for text in vary]
     _check_axes(axes, batch, batch_per_worker)
-    base = questions(
-        runs(
+    base_specs = to_run_specs(
+        expand_runs(
             workload=workload,
             task=task,
             cluster=cluster,
@@ -157,25 +158,27 @@ def prepared(
             batch=batch,
             batch_per_worker=batch_per_worker,
             compute=compute,
-            shares=shares,
+            batch_split=batch_split,
         )
     )
-    if len({question.cluster.name for question in base}) > 1:
+    if len({spec.cluster.name for spec in base_specs}) > 1:
         raise ConfigurationError("a sweep takes one --cluster; vary its values with --vary")
     for axis in axes:
-        check_axis(axis, base[0].cluster)
-        _check_setting(axis, base)
-    return Prepared(base=base, axes=axes, batch=batch, simulated=simulated)
+        check_axis(axis, base_specs[0].cluster)
+        _check_option_axis(axis, base_specs)
+    return PreparedSweep(base_specs=base_specs, axes=axes, batch=batch, simulated=simulated)
 
 
-def _texts(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
-    """Each thing that varies in the words of `parse_vary`."""
+def _axis_strings(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
+    """Convert `vary` to the `KEY=VALUES` strings that `parse_vary` accepts."""
     if isinstance(vary, str):
         return [vary]
     if not isinstance(vary, Mapping):
-        raise given.refused("vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}')
+        raise user_args.argument_type_error(
+            "vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}'
+        )
     return [
-        f"{_KEYS.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
+        f"{_AXIS_KEY_BY_ARGUMENT.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
         for key, values in vary.items()
     ]
 
@@ -185,14 +188,14 @@ def _num_points(axes: Sequence[SweepAxis]) -> int:
 
 
 def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: int | None) -> None:
-    """ConfigurationError where things cannot vary together, or the batch both varies and is given."""
+    """Raise `ConfigurationError` if the axes are too many, too large, or conflict with each other or the batch."""
     keys = [axis.key for axis in axes]
     if not 1 <= len(axes) <= 2 or len(set(keys)) < len(keys):
         raise ConfigurationError(f"give --vary once or twice, each with another key, not {', '.join(keys)}")
-    if _num_points(axes) > MOST_POINTS:
+    if _num_points(axes) > MAX_POINTS:
         values = " and ".join(f"{len(axis.values):,} values of {axis.key}" for axis in axes)
         raise ConfigurationError(
-            f"{values} are {_num_points(axes):,} points, and a sweep has at most {MOST_POINTS:,}\n"
+            f"{values} are {_num_points(axes):,} points, and a sweep has at most {MAX_POINTS:,}\n"
             f"  give fewer values, like {keys[0]}=...:20 for 20 of them"
         )
     if (batch is not None or batch_per_worker is not None) and any(key.startswith("batch") for key in keys):
@@ -201,12 +204,12 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
         raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
 
 
-def _check_setting(axis: SweepAxis, base: Sequence[Question]) -> None:
-    """ConfigurationError where no strategy has a setting that is varied."""
+def _check_option_axis(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
+    """Raise `ConfigurationError` if the axis varies an option that none of the strategies has."""
     name = axis.key.removeprefix(OPTION_PREFIX)
-    if axis.key.startswith(OPTION_PREFIX) and not any(name in written(question.strategy) for question in base):
-        known = sorted({key for question in base for key in written(question.strategy)})
+    if axis.key.startswith(OPTION_PREFIX) and not any(name in format_options(spec.strategy) for spec in base_specs):
+        known = sorted({key for spec in base_specs for key in format_options(spec.strategy)})
         raise ConfigurationError(
-            f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base)} has an option {name!r}\n"
+            f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base_specs)} has an option {name!r}\n"
             f"  they have {', '.join(known) or 'none'}"
         )

@@ -1,9 +1,8 @@
-"""The command line: few verbs, few flags.
+"""The `geartrain` command-line interface.
 
-Exit codes: 0 all went well; 1 something failed while ranks ran, or could not be written; 2 what was asked for cannot
-be; 130 Ctrl-C.
+Exit codes: 0 success; 1 a run failed or output could not be written; 2 invalid request; 130 Ctrl-C.
 
-Nothing is imported here before `main` runs, so that Ctrl-C while modules are loaded is answered like any other.
+Imports are deferred until `main` runs, so that Ctrl-C during a slow import is handled cleanly.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ from contextlib import contextmanager, nullcontext
 
 __all__ = ["main"]
 
-SCRIPTS = (["emulate"], ["run"], ["simulate"])
-"""Commands that run a program of the user's own, which names what it likes."""
+SCRIPT_COMMANDS = (["emulate"], ["run"], ["simulate"])
+"""Commands that run a user's script, which is trusted to load any file."""
 
 
 def main(args: Sequence[str] | None = None) -> None:
-    """Run a command and leave with its exit code. What the user got wrong is one message, never a traceback."""
+    """Run a command and exit with its exit code. User errors print one message, never a traceback."""
     try:
-        with _answering_while_loading():
+        with _handle_sigint_during_import():
             _run(list(sys.argv[1:] if args is None else args))
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
@@ -29,45 +28,45 @@ def main(args: Sequence[str] | None = None) -> None:
 
 
 @contextmanager
-def _answering_while_loading() -> Iterator[None]:
-    """Ctrl-C ends the program at once while PyTorch or numpy is being loaded: their native parts swallow exceptions."""
+def _handle_sigint_during_import() -> Iterator[None]:
+    """Exit immediately on Ctrl-C while PyTorch or NumPy is importing, since their native code swallows exceptions."""
     import signal
     import threading
-    from os import _exit  # a command may put something else in its place
+    from os import _exit  # bound now, because commands may patch os._exit
 
-    def answer(number: int, frame: object) -> None:
-        loaded = (getattr(sys.modules.get(name), "__spec__", None) for name in ("numpy", "torch"))
-        if any(getattr(spec, "_initializing", False) for spec in loaded):
+    def on_sigint(signum: int, frame: object) -> None:
+        specs = (getattr(sys.modules.get(name), "__spec__", None) for name in ("numpy", "torch"))
+        if any(getattr(spec, "_initializing", False) for spec in specs):
             print("interrupted", file=sys.stderr, flush=True)
             _exit(130)
         raise KeyboardInterrupt
 
-    ours = threading.current_thread() is threading.main_thread()
-    own = ours and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    install_handler = is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler
     try:
-        if own:
-            signal.signal(signal.SIGINT, answer)
+        if install_handler:
+            signal.signal(signal.SIGINT, on_sigint)
         yield
     finally:
-        if own:
+        if install_handler:
             signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _run(words: list[str]) -> None:
-    from geartrain.cli.surroundings import flush, print_anything, tidy_environment
+def _run(args: list[str]) -> None:
+    from geartrain.cli.terminal import escape_unencodable_output, flush_stdout, unset_invalid_terminal_sizes
 
-    tidy_environment()
-    print_anything()
+    unset_invalid_terminal_sizes()
+    escape_unencodable_output()
     from geartrain.cli.app import app
-    from geartrain.cli.mistakes import leave
-    from geartrain.cli.output import tell
-    from geartrain.common.usercode.trust import command_line
+    from geartrain.cli.error_reporting import exit_with_error
+    from geartrain.cli.output import print_notes
+    from geartrain.common.usercode.trust import allow_command_line_files
 
     try:
         try:
-            with nullcontext() if words[:1] in SCRIPTS else command_line(words, tell):
-                app(words, prog_name="geartrain")
+            with nullcontext() if args[:1] in SCRIPT_COMMANDS else allow_command_line_files(args, print_notes):
+                app(args, prog_name="geartrain")
         finally:
-            flush()
+            flush_stdout()
     except Exception as error:
-        leave(error)
+        exit_with_error(error)

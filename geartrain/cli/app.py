@@ -1,6 +1,7 @@
-"""The commands and their flags. A test holds the list of both; what a command does stands in a module of its own.
+"""Defines the CLI commands and their flags. The implementations are in `geartrain.cli.commands`.
 
-Modules that load torch are imported when a command runs, so that help is there at once.
+Modules that load torch are imported only when a command runs, so that `--help` is fast. A test pins the list of
+commands and flags.
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ from typing import Annotated
 
 import typer
 
+from geartrain.cli.command_group import CommandGroup
 from geartrain.cli.commands import calibrate_flags, plan_flags, predict_flags, sweep_flags
-from geartrain.cli.endings import Commands
-from geartrain.common.usercode.trust import trusting
+from geartrain.common.usercode.trust import trust_data_files
 
 app = typer.Typer(
-    cls=Commands,
+    cls=CommandGroup,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
@@ -36,8 +37,8 @@ app = typer.Typer(
     ),
 )
 
-# Everything after the script is the script's own, also what looks like one of our flags.
-_SCRIPT = {"allow_extra_args": True, "allow_interspersed_args": False, "ignore_unknown_options": True}
+# Everything after the script name is passed to the script, even if it looks like one of our flags.
+_SCRIPT_CONTEXT_SETTINGS = {"allow_extra_args": True, "allow_interspersed_args": False, "ignore_unknown_options": True}
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 Trust = Annotated[
@@ -48,7 +49,7 @@ Trace = Annotated[
     Path | None,
     typer.Option("--trace", metavar="FILE", help="Write a Chrome trace (.json or .json.gz) for ui.perfetto.dev."),
 ]
-Patience = Annotated[
+Timeout = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
@@ -150,7 +151,7 @@ def compare(
             "(default: measured for a task on cluster local, roofline otherwise)",
         ),
     ] = None,
-    batch_split: predict_flags.Shares = None,
+    batch_split: predict_flags.BatchSplitFlag = None,
     out: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="Write run.json, steps.jsonl and trace.json.gz of every run there."),
@@ -193,7 +194,7 @@ def compare(
         ),
     ] = None,
     trust: Trust = False,
-    timeout: Patience = None,
+    timeout: Timeout = None,
     max_restarts: MaxRestarts = 0,
     as_json: Json = False,
 ) -> None:
@@ -204,10 +205,10 @@ def compare(
     from geartrain.cli.startup import load_torch
 
     load_torch()
-    from geartrain.cli.commands.compare import Asked
+    from geartrain.cli.commands.compare import CompareOptions
     from geartrain.cli.commands.compare import compare as run_comparison
 
-    asked = Asked(
+    options = CompareOptions(
         task=task,
         workload=workload,
         strategies=strategies,
@@ -230,12 +231,12 @@ def compare(
         max_restarts=max_restarts,
         batch_split=batch_split,
     )
-    with trusting(trust):
-        raise typer.Exit(run_comparison(asked, as_json, _given(context)))
+    with trust_data_files(trust):
+        raise typer.Exit(run_comparison(options, as_json, _explicit_parameters(context)))
 
 
 @app.command(
-    context_settings=_SCRIPT,
+    context_settings=_SCRIPT_CONTEXT_SETTINGS,
     epilog=(
         "Examples:\n\n"
         "geartrain simulate --cluster ethernet-10g --ranks 8 train.py --epochs 2\n\n"
@@ -299,7 +300,7 @@ def simulate(
 
 
 @app.command(
-    context_settings=_SCRIPT,
+    context_settings=_SCRIPT_CONTEXT_SETTINGS,
     epilog=(
         "Examples:\n\n"
         "geartrain emulate --cluster slow-link.toml --ranks 4 train.py --epochs 2\n\n"
@@ -331,7 +332,7 @@ def emulate(
         bool,
         typer.Option("--clean", help="Remove processes and networks left by crashed runs, then run SCRIPT if given."),
     ] = False,
-    timeout: Patience = None,
+    timeout: Timeout = None,
     as_json: Json = False,
 ) -> None:
     """Run a torchrun script as real processes on this machine, with the cluster's bandwidth and latency.
@@ -349,7 +350,7 @@ def emulate(
             compute=compute,
             torchrun=torchrun,
             clean=clean,
-            patience=timeout,
+            timeout=timeout,
             trace=trace,
             as_json=as_json,
         )
@@ -357,7 +358,7 @@ def emulate(
 
 
 @app.command(
-    context_settings=_SCRIPT,
+    context_settings=_SCRIPT_CONTEXT_SETTINGS,
     epilog=(
         "Examples:\n\ngeartrain run --ranks 2 train.py --epochs 2\n\ngeartrain run --ranks 4 --max-restarts 3 train.py"
     ),
@@ -375,7 +376,7 @@ def run(
     ] = None,
     trace: Trace = None,
     module: Module = False,
-    timeout: Patience = None,
+    timeout: Timeout = None,
     max_restarts: MaxRestarts = 0,
     as_json: Json = False,
 ) -> None:
@@ -389,7 +390,7 @@ def run(
             ranks=ranks,
             module=module,
             trace=trace,
-            patience=timeout,
+            timeout=timeout,
             max_restarts=max_restarts,
             as_json=as_json,
         )
@@ -438,12 +439,12 @@ def validate(
 
     Exit code 0 if all accuracy targets are met, 1 if one is missed, 2 if the request is invalid.
     """
-    from geartrain.cli.commands.validate import Asked
+    from geartrain.cli.commands.validate import ValidateOptions
     from geartrain.cli.commands.validate import validate as run_validation
 
-    asked = Asked(quick=quick, only=only, files=files, out=out, resume=resume)
-    with trusting(trust):
-        raise typer.Exit(run_validation(asked, as_json))
+    options = ValidateOptions(quick=quick, only=only, files=files, out=out, resume=resume)
+    with trust_data_files(trust):
+        raise typer.Exit(run_validation(options, as_json))
 
 
 @app.command(epilog="Examples:\n\ngeartrain report runs/a\n\ngeartrain report runs/real runs/simulated --out both.html")
@@ -516,11 +517,11 @@ def strategies(
 ) -> None:
     """List all strategies, or show what one does, what it costs and when to use it."""
     if name is None:
-        _list("strategies", as_json)
+        _print_list("strategies", as_json)
         return
-    from geartrain.cli.commands.show_strategy import show
+    from geartrain.cli.commands.show_strategy import show_strategy
 
-    show(name, as_json)
+    show_strategy(name, as_json)
 
 
 @app.command(epilog="Examples:\n\ngeartrain clusters\n\ngeartrain clusters ethernet-10g\n\ngeartrain clusters t4")
@@ -537,11 +538,11 @@ def clusters(
 ) -> None:
     """List the built-in clusters and devices, or show the constants of one and their sources."""
     if name is None:
-        _list("clusters", as_json)
+        _print_list("clusters", as_json)
         return
-    from geartrain.cli.commands.show_cluster import show
+    from geartrain.cli.commands.show_cluster import show_cluster
 
-    show(name, as_json)
+    show_cluster(name, as_json)
 
 
 @app.command(
@@ -564,22 +565,22 @@ def doctor(as_json: Json = False) -> None:
 @app.command()
 def tasks(as_json: Json = False) -> None:
     """List the tasks: models that train on real data."""
-    _list("tasks", as_json)
+    _print_list("tasks", as_json)
 
 
 @app.command()
 def workloads(as_json: Json = False) -> None:
     """List the workloads: models that are simulated for timing only, without training."""
-    _list("workloads", as_json)
+    _print_list("workloads", as_json)
 
 
-def _given(context: typer.Context) -> frozenset[str]:
-    """The parameters that stood on the command line."""
+def _explicit_parameters(context: typer.Context) -> frozenset[str]:
+    """Return the names of the parameters given explicitly on the command line."""
     sources = {name: context.get_parameter_source(name) for name in context.params}
     return frozenset(name for name, source in sources.items() if source and source.name == "COMMANDLINE")
 
 
-def _list(kind: str, as_json: bool) -> None:
-    from geartrain.cli.commands.lists import show
+def _print_list(kind: str, as_json: bool) -> None:
+    from geartrain.cli.commands.lists import show_list
 
-    show(kind, as_json)
+    show_list(kind, as_json)

@@ -1,24 +1,24 @@
-"""Commands that a launcher gives to many processes at once, and that only the first one carries out."""
+"""Support for commands that a launcher starts in many processes but only rank 0 executes."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from geartrain.common.errors import RunError
-from geartrain.engines.launch.environment import launched
-from geartrain.engines.launch.multinode.command import everywhere, launched_with_others
+from geartrain.engines.launch.environment import detect_launcher
+from geartrain.engines.launch.multinode.command import is_multiprocess_launch, run_across_launch
 
 
-def led(command: Callable[[], int]) -> int:
-    """The exit code of a command that may start ranks in all processes of a launch.
+def run_on_leader(command: Callable[[], int]) -> int:
+    """Run a command on rank 0, with the other launched processes hosting ranks, and return the exit code.
 
-    Only the first process prints, and fails where the command does; launchers tell of each that fails.
+    Only rank 0 prints or fails, because launchers report every failed process.
     """
-    found = launched()
-    if found is None or found.rank == 0 or not launched_with_others():
-        return everywhere(command)
+    launch = detect_launcher()
+    if launch is None or launch.rank == 0 or not is_multiprocess_launch():
+        return run_across_launch(command)
     try:
-        everywhere(command)
+        run_across_launch(command)
     except RunError:
-        return 0  # the first process says why
+        return 0  # rank 0 reports the error
     return 0

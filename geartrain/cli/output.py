@@ -1,4 +1,4 @@
-"""Where the command line writes: results on standard output, progress and complaints on standard error."""
+"""CLI output helpers. Results go to stdout; progress and errors go to stderr."""
 
 from __future__ import annotations
 
@@ -12,72 +12,72 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from geartrain.api.progress import shown
+from geartrain.api.progress import console_progress
 from geartrain.common.errors import OutputError, TaskError
-from geartrain.common.write import make_folder, used_alone
-from geartrain.perf.trace.progress import Progress
+from geartrain.common.write import lock_folder, make_folder
+from geartrain.perf.trace.progress import ProgressReporter
 
-_CONTROL = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
+_CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 
 
-class _Console(Console):
-    """Shows control characters in place of obeying them: names in files may hold some that rewrite the screen."""
+class _EscapingConsole(Console):
+    """A console that escapes control characters, so that names read from files cannot manipulate the terminal."""
 
     def render_str(self, text: str, **options: Any) -> Text:
-        return super().render_str(text.translate(_CONTROL), **options)
+        return super().render_str(text.translate(_CONTROL_CHAR_ESCAPES), **options)
 
 
-def results() -> Console:
-    """Standard output, for people."""
-    return _Console(highlight=False)
+def stdout_console() -> Console:
+    """Return a console for human-readable results on stdout."""
+    return _EscapingConsole(highlight=False)
 
 
-def notices() -> Console:
-    """Standard error."""
-    return _Console(stderr=True, highlight=False)
+def stderr_console() -> Console:
+    """Return a console for progress and errors on stderr."""
+    return _EscapingConsole(stderr=True, highlight=False)
 
 
-def complain(error: Exception) -> None:
-    """One message in red, named after the error's class; text of the user's is never read as markup."""
-    notices().print(f"{type(error).__name__}: {error}", style="red", markup=False, soft_wrap=True)
+def print_error(error: Exception) -> None:
+    """Print an error's class and message in red on stderr, without interpreting markup."""
+    stderr_console().print(f"{type(error).__name__}: {error}", style="red", markup=False, soft_wrap=True)
 
 
-def tell(*lines: str) -> None:
-    """Lines on standard error that a reader of the results should know."""
+def print_notes(*lines: str) -> None:
+    """Print informational lines on stderr."""
     for line in lines:
-        notices().print(line, style="dim", markup=False, soft_wrap=True)
+        stderr_console().print(line, style="dim", markup=False, soft_wrap=True)
 
 
 @contextmanager
-def writing_to(folder: Path | None) -> Iterator[None]:
-    """Around what computes and writes its results to a folder, if there is one: writable, and no other run in it."""
+def locked_output_folder(folder: Path | None) -> Iterator[None]:
+    """Create `folder`, check that it is writable, and lock it against other runs. Does nothing for None."""
     if folder is None:
         yield
         return
     make_folder(folder)
-    with used_alone(folder):
+    with lock_folder(folder):
         yield
 
 
-def kept(write: Callable[[], object]) -> bool:
-    """Write what was computed, after it was printed; False, with a complaint, where it cannot be written."""
+def try_write(write: Callable[[], object]) -> bool:
+    """Call `write` and return whether it succeeded. Output errors are printed rather than raised."""
     try:
         write()
     except (OutputError, TaskError) as error:
-        complain(error)
+        print_error(error)
         return False
     return True
 
 
 def print_json(value: Any) -> None:
-    """JSON on standard output and nothing else there."""
-    from geartrain.perf.trace.files import plain  # loads numpy, which a command that prints text may do without
+    """Print `value` as JSON on stdout."""
+    from geartrain.perf.trace.files import to_jsonable  # imports NumPy, which text output does not need
 
-    json.dump(plain(value), sys.stdout, indent=2, allow_nan=False)
+    json.dump(to_jsonable(value), sys.stdout, indent=2, allow_nan=False)
     sys.stdout.write("\n")
     sys.stdout.flush()
 
 
-def told(total: int) -> AbstractContextManager[Progress]:
-    """Tells on standard error how a grid of so many runs goes on: a bar on a terminal, else lines."""
-    return shown(total, notices())
+def stderr_progress(total: int) -> AbstractContextManager[ProgressReporter]:
+    """Return a context manager that shows the progress of `total` runs on stderr."""
+    return console_progress(total, stderr_console())

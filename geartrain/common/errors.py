@@ -1,24 +1,24 @@
-"""Everything that geartrain raises on purpose.
+"""The exceptions that geartrain raises.
 
     GeartrainError
-    ├── ConfigurationError           what the user gave does not make sense; nothing has run yet
-    │   ├── UnitError                a quantity without a unit, or with one that does not fit (also a ValueError)
-    │   ├── UnknownName              no strategy, preset, task, ... of that name (also a ValueError)
-    │   ├── ClusterError             a cluster file or value that cannot be
-    │   ├── PlacementError           the cluster has too few devices or nodes for what shall run
-    │   ├── StrategyError            a strategy text or a hyperparameter that cannot be (also a ValueError)
-    │   │   └── IncompatibleParts    parts of a strategy that do not fit together; names those that do
-    │   ├── TaskError                a task, batch or output folder that cannot be used
-    │   ├── CannotFit                no plan has room in the memory of the devices; says how much is missing
-    │   └── ScriptError              a script that cannot run on this engine; names its line and the change to make
-    └── RunError                     something went wrong while ranks were running; carries rank and step where known
-        ├── DeadlockError            no rank can continue
-        ├── CollectiveMismatch       ranks met in one collective with different calls, shapes, types or order
-        ├── RankFailed               a rank raised, exited early or was killed
-        ├── NotFinite                a loss became NaN or infinite
-        └── OutputError              a file could not be written: the disk is full, the folder gone or read-only
+    ├── ConfigurationError              invalid input, detected before anything runs
+    │   ├── UnitError                   missing or wrong unit (also a ValueError)
+    │   ├── UnknownNameError            unknown strategy, preset, task, ... (also a ValueError)
+    │   ├── ClusterError                invalid cluster file or value
+    │   ├── PlacementError              too few devices or nodes
+    │   ├── StrategyError               invalid strategy string or option (also a ValueError)
+    │   │   └── IncompatibleParts       strategy components that cannot be combined
+    │   ├── TaskError                   unusable task, batch size or output folder
+    │   ├── InsufficientMemoryError     no plan fits in device memory
+    │   └── ScriptError                 script not supported by this engine
+    └── RunError                        failure while ranks were running; has rank and step if known
+        ├── DeadlockError               no rank can continue
+        ├── CollectiveMismatch          ranks disagree on a collective's kind, shapes, dtypes or order
+        ├── RankFailed                  a rank raised, exited early or was killed
+        ├── NonFiniteLossError          a loss became NaN or infinite
+        └── OutputError                 a file could not be written
 
-A message says what was wrong, what was expected, and what to do.
+Each message states what was wrong, what was expected, and how to fix it.
 """
 
 from __future__ import annotations
@@ -29,97 +29,97 @@ from typing import Any
 
 
 class GeartrainError(Exception):
-    """Base of all errors raised on purpose by geartrain."""
+    """Base class for all geartrain exceptions."""
 
 
 class ConfigurationError(GeartrainError):
-    """What the user gave does not make sense; nothing has run yet."""
+    """Raised for invalid user input, before anything has run."""
 
 
 class UnitError(ConfigurationError, ValueError):
-    """A quantity without a unit, or with one that does not fit."""
+    """Raised when a quantity has a missing or wrong unit."""
 
 
-class UnknownName(ConfigurationError, ValueError):
-    """No `kind` of the name that was given.
+class UnknownNameError(ConfigurationError, ValueError):
+    """Raised when a lookup by name fails. The message suggests the closest match.
 
     Args:
-        kind: what was looked for, e.g. "strategy".
-        given: the name that was given.
-        known: the names there are.
+        kind: The kind of object looked up, e.g. "strategy".
+        given: The requested name.
+        known: The valid names.
     """
 
     def __init__(self, kind: str, given: str, known: Iterable[str]) -> None:
         names = sorted(known)
         self.kind, self.given, self.known = kind, given, tuple(names)
-        near = nearest(given, names)
-        hint = f"; did you mean {near!r}?" if near else ""
+        suggestion = closest_name(given, names)
+        hint = f"; did you mean {suggestion!r}?" if suggestion else ""
         super().__init__(f"no {kind} is called {given!r}{hint}\n  known: {', '.join(names) or 'none'}")
 
-    def __reduce__(self) -> tuple[type[UnknownName], tuple[str, str, tuple[str, ...]]]:
-        return (UnknownName, (self.kind, self.given, self.known))
+    def __reduce__(self) -> tuple[type[UnknownNameError], tuple[str, str, tuple[str, ...]]]:
+        return (UnknownNameError, (self.kind, self.given, self.known))
 
 
 class ClusterError(ConfigurationError):
-    """A cluster file or value that cannot be."""
+    """Raised for an invalid cluster file or value."""
 
 
 class PlacementError(ConfigurationError):
-    """The cluster has too few devices or nodes for what shall run on it."""
+    """Raised when the cluster has too few devices or nodes for the requested ranks."""
 
 
 class StrategyError(ConfigurationError, ValueError):
-    """A strategy text or hyperparameter that cannot be."""
+    """Raised for an invalid strategy string or option."""
 
 
 class IncompatibleParts(StrategyError):
-    """Parts of a strategy that do not fit together; the message names those that do."""
+    """Raised when components of a strategy cannot be combined. The message lists those that can."""
 
 
 class TaskError(ConfigurationError):
-    """A task, batch size or output folder that cannot be used."""
+    """Raised for an unusable task, batch size or output folder."""
 
 
-class CannotFit(ConfigurationError):
-    """No plan has room in the memory of the devices.
+class InsufficientMemoryError(ConfigurationError):
+    """Raised when no plan fits in device memory.
 
     Args:
-        message: what needs most, and the ways out.
-        need: bytes that the plainest method needs.
-        have: bytes of the device that they are needed on.
+        message: Names the largest memory consumer and possible remedies.
+        required_bytes: Memory that the simplest strategy needs.
+        available_bytes: Capacity of the device that it is needed on.
     """
 
-    def __init__(self, message: str, *, need: int, have: int) -> None:
+    def __init__(self, message: str, *, required_bytes: int, available_bytes: int) -> None:
         super().__init__(message)
-        self.need, self.have = need, have
+        self.required_bytes, self.available_bytes = required_bytes, available_bytes
 
     @property
-    def missing(self) -> int:
-        """How much is missing, in bytes."""
-        return self.need - self.have
+    def missing_bytes(self) -> int:
+        """The memory shortfall in bytes."""
+        return self.required_bytes - self.available_bytes
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (_cannot_fit, (str(self), self.need, self.have))
+        return (_rebuild_memory_error, (str(self), self.required_bytes, self.available_bytes))
 
 
-def _cannot_fit(message: str, need: int, have: int) -> CannotFit:
-    return CannotFit(message, need=need, have=have)
+def _rebuild_memory_error(message: str, required_bytes: int, available_bytes: int) -> InsufficientMemoryError:
+    return InsufficientMemoryError(message, required_bytes=required_bytes, available_bytes=available_bytes)
 
 
 class ScriptError(ConfigurationError):
-    """A script that cannot run on this engine; the message names its line and the change to make."""
+    """Raised when a script cannot run on this engine. The message names the line and the fix."""
 
 
 class RunError(GeartrainError):
-    """Something went wrong while ranks were running.
+    """Raised for a failure while ranks are running.
 
     Args:
-        message: what happened, what was expected, what to do.
-        rank: the rank it happened on, if one can be named.
-        step: the step that rank was in, if it counts steps.
+        message: Describes the failure and how to fix it.
+        rank: The rank that failed, if known.
+        step: The step that this rank was in, if known.
 
     Attributes:
-        record: the `RunRecord` of what ran before the error, if the engine kept one.
+        record: The `RunRecord` up to the failure, if the engine kept one.
     """
 
     def __init__(self, message: str, *, rank: int | None = None, step: int | None = None) -> None:
@@ -129,26 +129,26 @@ class RunError(GeartrainError):
 
 
 class DeadlockError(RunError):
-    """No rank can continue; the message says for every rank what it waits for and where it stands."""
+    """Raised when no rank can continue. The message shows where each rank is blocked, and on what."""
 
 
 class CollectiveMismatch(RunError):
-    """Ranks met in one collective with different calls, shapes, types or order."""
+    """Raised when ranks disagree on the kind, shapes, dtypes or order of a collective."""
 
 
 class RankFailed(RunError):
     """A rank raised, exited early or was killed."""
 
 
-class NotFinite(RunError):
+class NonFiniteLossError(RunError):
     """A loss became NaN or infinite."""
 
 
 class OutputError(RunError):
-    """A file could not be written while something ran: the disk is full, the folder is gone or read-only."""
+    """Raised when a file cannot be written during a run: the disk is full, or the folder missing or read-only."""
 
 
-def nearest(given: str, known: Iterable[str]) -> str | None:
-    """The known name that looks most like the given one, or None when none is close."""
-    close = difflib.get_close_matches(given, list(known), n=1, cutoff=0.5)
-    return close[0] if close else None
+def closest_name(given: str, known: Iterable[str]) -> str | None:
+    """Return the name in `known` that is most similar to `given`, or None if none is close."""
+    matches = difflib.get_close_matches(given, list(known), n=1, cutoff=0.5)
+    return matches[0] if matches else None

@@ -1,4 +1,4 @@
-"""Texts name what they are about as its reader knows it: they are written with flags, and Python reads arguments.
+"""Rewrites command-line flags in error messages as keyword arguments for Python callers.
 
 --checkpoint-every needs a folder to write to       on the command line
 checkpoint_every needs a folder to write to         from Python
@@ -14,37 +14,37 @@ from contextvars import ContextVar
 from geartrain.common.errors import GeartrainError
 
 _FLAG = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
-_NAMES = {"ranks": "workers"}
+_ARGUMENT_BY_FLAG = {"ranks": "workers"}
 
-_flags_known: ContextVar[bool] = ContextVar("flags_known", default=False)
+_in_cli: ContextVar[bool] = ContextVar("flags_known", default=False)
 
 
 @contextmanager
-def flags_known() -> Iterator[None]:
-    """Around a command: whoever reads its errors gave flags."""
-    before = _flags_known.set(True)
+def keep_flag_names() -> Iterator[None]:
+    """Keep flag names in error messages while a CLI command runs."""
+    token = _in_cli.set(True)
     try:
         yield
     finally:
-        _flags_known.reset(before)
+        _in_cli.reset(token)
 
 
 @contextmanager
-def python_words() -> Iterator[None]:
-    """Around a function that Python users call, or as its decorator."""
+def use_argument_names() -> Iterator[None]:
+    """Replace flags with argument names in errors raised inside. Works as a context manager or decorator."""
     try:
         yield
     except GeartrainError as error:
-        if not _flags_known.get():
-            error.args = (as_arguments(str(error)), *error.args[1:])
+        if not _in_cli.get():
+            error.args = (flags_to_arguments(str(error)), *error.args[1:])
         raise
 
 
-def as_arguments(text: str) -> str:
-    """A text with `checkpoint_every` for `--checkpoint-every`."""
+def flags_to_arguments(text: str) -> str:
+    """Replace flags such as `--checkpoint-every` in `text` with argument names such as `checkpoint_every`."""
 
     def argument(flag: re.Match[str]) -> str:
         name = flag[1].replace("-", "_")
-        return _NAMES.get(name, name)
+        return _ARGUMENT_BY_FLAG.get(name, name)
 
     return _FLAG.sub(argument, text)

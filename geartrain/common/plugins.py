@@ -1,6 +1,6 @@
-"""What the package has by name, together with what other installed packages add to it.
+"""A registry of built-in classes that other installed packages can extend.
 
-They name their classes as entry points in their pyproject.toml:
+Plugins declare their classes as entry points in their pyproject.toml:
 
     [project.entry-points."geartrain.strategies"]
     star = "my_package.star:Star"
@@ -16,55 +16,55 @@ from typing import Any, TypeVar
 _Entry = TypeVar("_Entry")
 
 
-class WithAddOns(Mapping[str, _Entry]):
-    """Name -> entry, the package's own first.
+class PluginRegistry(Mapping[str, _Entry]):
+    """Maps names to entries, with built-in entries before plugins.
 
-    Other packages are looked for when a name is not one of the package's own, or all are listed. One that cannot be
-    used is left out with a warning that names it.
+    Plugins are loaded only when a name is not built in or all names are listed. An invalid plugin is skipped with a
+    warning.
 
     Args:
-        own: those of the package.
-        group: of entry points.
-        base: what their classes derive from. Each has its name as the attribute `name`.
-        entry: makes the entry of a class.
+        builtin: The built-in entries.
+        group: The entry point group.
+        base: Required base class of plugins. Their `name` attribute must match the entry point's name.
+        make_entry: Creates the entry for a plugin class.
     """
 
     def __init__(
-        self, own: Mapping[str, _Entry], group: str, base: type[Any], entry: Callable[[type[Any]], _Entry]
+        self, builtin: Mapping[str, _Entry], group: str, base: type[Any], make_entry: Callable[[type[Any]], _Entry]
     ) -> None:
-        self.own, self._group, self._base, self._entry = own, group, base, entry
-        self._added: dict[str, _Entry] | None = None
+        self.builtin, self._group, self._base, self._make_entry = builtin, group, base, make_entry
+        self._plugins: dict[str, _Entry] | None = None
 
     def __getitem__(self, name: str) -> _Entry:
-        return self.own[name] if name in self.own else self._others()[name]
+        return self.builtin[name] if name in self.builtin else self._load_plugins()[name]
 
     def __iter__(self) -> Iterator[str]:
-        yield from self.own
-        yield from self._others()
+        yield from self.builtin
+        yield from self._load_plugins()
 
     def __len__(self) -> int:
-        return len(self.own) + len(self._others())
+        return len(self.builtin) + len(self._load_plugins())
 
-    def _others(self) -> Mapping[str, _Entry]:
-        if self._added is None:
-            self._added = {}  # a package that looks something up while it is loaded finds the package's own
-            for point in sorted(entry_points(group=self._group), key=lambda point: point.name):
-                self._add(point, self._added)
-        return self._added
+    def _load_plugins(self) -> Mapping[str, _Entry]:
+        if self._plugins is None:
+            self._plugins = {}  # set first, in case a plugin uses the registry while it is imported
+            for entry_point in sorted(entry_points(group=self._group), key=lambda entry_point: entry_point.name):
+                self._load_entry_point(entry_point, self._plugins)
+        return self._plugins
 
-    def _add(self, point: EntryPoint, added: dict[str, _Entry]) -> None:
+    def _load_entry_point(self, entry_point: EntryPoint, plugins: dict[str, _Entry]) -> None:
         try:
-            kind = point.load()
-            if not (isinstance(kind, type) and issubclass(kind, self._base)):
-                reason = f"{point.value} is not a subclass of {self._base.__name__}"
-            elif getattr(kind, "name", None) != point.name:
-                reason = f"its class has the name {getattr(kind, 'name', None)!r}; both must be the same"
-            elif point.name in self.own or point.name in added:
+            plugin_cls = entry_point.load()
+            if not (isinstance(plugin_cls, type) and issubclass(plugin_cls, self._base)):
+                reason = f"{entry_point.value} is not a subclass of {self._base.__name__}"
+            elif getattr(plugin_cls, "name", None) != entry_point.name:
+                reason = f"its class has the name {getattr(plugin_cls, 'name', None)!r}; both must be the same"
+            elif entry_point.name in self.builtin or entry_point.name in plugins:
                 reason = "there is another one of this name"
             else:
-                added[point.name] = self._entry(kind)
+                plugins[entry_point.name] = self._make_entry(plugin_cls)
                 return
         except Exception as error:  # another package's code
             reason = f"{type(error).__name__}: {error}"
-        package = point.dist.name if point.dist else "an installed package"
-        warnings.warn(f"{point.name!r} of {package} ({self._group}) is left out: {reason}", stacklevel=2)
+        package = entry_point.dist.name if entry_point.dist else "an installed package"
+        warnings.warn(f"{entry_point.name!r} of {package} ({self._group}) is left out: {reason}", stacklevel=2)

@@ -1,11 +1,8 @@
-"""Files that a user names: read in one place, so that every kind of them fails alike and is known by its content.
+"""Reads user-supplied files with uniform error handling and content fingerprints.
 
-    read_text(path, "cluster file", ClusterError)
-    read_toml(path, ...), read_json(path, ...)      the same, parsed
-    with noted() as files: ...                      path -> fingerprint of the files that `note` was told of inside
-
-A file that is missing, no regular file, too large, no UTF-8, no TOML or JSON, nested too deeply, or that holds a number
-which is not finite ends in the error that the caller names, never in one of Python's.
+The caller chooses the exception class, as in `read_text(path, "cluster file", ClusterError)`. It is raised if the file
+is missing, not a regular file, too large, not valid UTF-8, TOML or JSON, nested too deeply, or contains a non-finite
+number.
 """
 
 from __future__ import annotations
@@ -26,138 +23,153 @@ from pydantic import TypeAdapter, ValidationError
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
 
-_Kind = TypeVar("_Kind")
+_T = TypeVar("_T")
 
-MOST_BYTES = 2**22
-"""Of a file that a person writes; a matrix of wires between 400 nodes has as much (chosen)."""
+MAX_FILE_BYTES = 2**22
+"""Size limit for hand-written files, chosen to fit a link matrix for 400 nodes."""
 
-_noted: ContextVar[dict[str, str] | None] = ContextVar("noted", default=None)
+_tracked_files: ContextVar[dict[str, str] | None] = ContextVar("noted", default=None)
 
 
 @contextmanager
-def noted() -> Iterator[dict[str, str]]:
-    """Collects what `note` is told inside: path, as it was given -> fingerprint of the content."""
+def track_input_files() -> Iterator[dict[str, str]]:
+    """Yield a dict that maps each path passed to `record_input_file` inside the block to its fingerprint."""
     files: dict[str, str] = {}
-    token = _noted.set(files)
+    token = _tracked_files.set(files)
     try:
         yield files
     finally:
-        _noted.reset(token)
+        _tracked_files.reset(token)
 
 
-def note(path: str | Path) -> None:
-    """Note a file whose content decides how a run goes, and that no configuration repeats: code, prices, shapes."""
-    files = _noted.get()
+def record_input_file(path: str | Path) -> None:
+    """Record a file that affects a run but is not stored in its configuration, such as code or timings."""
+    files = _tracked_files.get()
     if files is not None:
         files[str(path)] = fingerprint(Path(path))
 
 
 def fingerprint(path: Path) -> str:
-    """By which the content of a file is known again; "" for one that cannot be read."""
+    """Return a hash of the file's content, or "" if it cannot be read."""
     try:
         return hashlib.sha256(path.read_bytes()).hexdigest()[:32]
     except OSError:
         return ""
 
 
-def read_bytes(path: str | Path, what: str, error: type[ConfigurationError], most: int = MOST_BYTES) -> bytes:
-    """The content of a regular file of at most so many bytes; `error` when there is none that can be read.
+def read_bytes(
+    path: str | Path, description: str, error: type[ConfigurationError], max_bytes: int = MAX_FILE_BYTES
+) -> bytes:
+    """Return the content of a regular file of at most `max_bytes` bytes.
 
     Args:
-        path: as the user gave it.
-        what: such a file is called, for messages, like "cluster file".
+        path: The path as the user gave it.
+        description: The kind of file, for error messages, e.g. "cluster file".
+        error: Exception class to raise if the file cannot be read.
     """
-    where = f"{what} {str(path)!r}"
+    source = f"{description} {str(path)!r}"
     try:
         status = Path(path).stat()
         if not stat.S_ISREG(status.st_mode):
             kind = "a folder" if stat.S_ISDIR(status.st_mode) else "no regular file"
-            raise error(f"cannot read {where}: it is {kind}; give the path of a file")
-        if status.st_size > most:
-            raise error(f"cannot read {where}: it has {status.st_size:,} bytes, and such a file has at most {most:,}")
+            raise error(f"cannot read {source}: it is {kind}; give the path of a file")
+        if status.st_size > max_bytes:
+            raise error(
+                f"cannot read {source}: it has {status.st_size:,} bytes, and such a file has at most {max_bytes:,}"
+            )
         return Path(path).read_bytes()
     except ConfigurationError:  # ours, which may be a ValueError, too
         raise
     except (OSError, ValueError) as problem:  # ValueError: a path with a zero byte in it
         reason = getattr(problem, "strerror", None) or problem
-        raise error(f"cannot read {where}: {reason}") from problem
+        raise error(f"cannot read {source}: {reason}") from problem
 
 
-def read_text(path: str | Path, what: str, error: type[ConfigurationError], most: int = MOST_BYTES) -> str:
-    """The text of a file; arguments and errors as for `read_bytes`."""
+def read_text(
+    path: str | Path, description: str, error: type[ConfigurationError], max_bytes: int = MAX_FILE_BYTES
+) -> str:
+    """Read a UTF-8 text file. See `read_bytes` for arguments and errors."""
     try:
-        return read_bytes(path, what, error, most).decode("utf-8")
+        return read_bytes(path, description, error, max_bytes).decode("utf-8")
     except UnicodeDecodeError as problem:
-        raise error(f"{what} {str(path)!r} is not UTF-8 text: {problem.reason} at byte {problem.start}") from problem
+        raise error(
+            f"{description} {str(path)!r} is not UTF-8 text: {problem.reason} at byte {problem.start}"
+        ) from problem
 
 
-def read_toml(path: str | Path, what: str, error: type[ConfigurationError]) -> dict[str, Any]:
-    """The table in a TOML file; arguments and errors as for `read_bytes`."""
-    return parse_toml(read_text(path, what, error), str(path), error)
+def read_toml(path: str | Path, description: str, error: type[ConfigurationError]) -> dict[str, Any]:
+    """Read and parse a TOML file. See `read_bytes` for arguments and errors."""
+    return parse_toml(read_text(path, description, error), str(path), error)
 
 
-def parse_toml(text: str, where: str, error: type[ConfigurationError]) -> dict[str, Any]:
-    """The table that a text holds; `where` is named in the error."""
+def parse_toml(text: str, source: str, error: type[ConfigurationError]) -> dict[str, Any]:
+    """Parse a TOML string. On failure, raise `error` with a message that names `source`."""
     try:
         return tomllib.loads(text)
     except RecursionError:
-        raise error(f"{where} cannot be read as TOML: it is nested too deeply") from None
+        raise error(f"{source} cannot be read as TOML: it is nested too deeply") from None
     except ValueError as problem:
-        raise error(f"{where} is not valid TOML: {problem}") from problem
+        raise error(f"{source} is not valid TOML: {problem}") from problem
 
 
-def read_json(path: str | Path, what: str, error: type[ConfigurationError], most: int = MOST_BYTES) -> Any:
-    """The value in a JSON file, all of its numbers finite; arguments and errors as for `read_bytes`."""
-    return parse_json(read_text(path, what, error, most), repr(str(path)), what, error)
+def read_json(
+    path: str | Path, description: str, error: type[ConfigurationError], max_bytes: int = MAX_FILE_BYTES
+) -> Any:
+    """Read and parse a JSON file, rejecting non-finite numbers. See `read_bytes` for arguments and errors."""
+    return parse_json(read_text(path, description, error, max_bytes), repr(str(path)), description, error)
 
 
-def parse_json(text: str, where: str, what: str, error: type[ConfigurationError]) -> Any:
-    """The value that a text holds; `where` and `what` are named in the error."""
+def parse_json(text: str, source: str, description: str, error: type[ConfigurationError]) -> Any:
+    """Parse a JSON string. On failure, raise `error` with a message that names `source` and `description`."""
     try:
-        return json.loads(text, parse_int=_whole, parse_float=_finite, parse_constant=_finite)
+        return json.loads(
+            text, parse_int=_parse_bounded_int, parse_float=_parse_finite_float, parse_constant=_parse_finite_float
+        )
     except RecursionError:
-        raise error(f"{where} is not a valid {what}: it is nested too deeply") from None
+        raise error(f"{source} is not a valid {description}: it is nested too deeply") from None
     except ValueError as problem:
-        raise error(f"{where} is not a valid {what}: it is not JSON: {problem}") from problem
+        raise error(f"{source} is not a valid {description}: it is not JSON: {problem}") from problem
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     value = float(text)
     if not math.isfinite(value):
         raise ValueError(f"{text} is not a finite number")
     return value
 
 
-def _whole(text: str) -> int:
+def _parse_bounded_int(text: str) -> int:
     if len(text) > 20:
         raise ValueError(f"{text[:20]}... is too large a number")
     return int(text)
 
 
-# --- plain values as what they stand for -----------------------------------------------------------------------------
+# --- validation ---
 
 
-def checked(kind: type[_Kind], data: Any, where: str, what: str, error: type[ConfigurationError]) -> _Kind:
-    """Plain values as a dataclass, every field of its type; else the error names the first one that is not.
+def validate_dataclass(cls: type[_T], data: Any, source: str, description: str, error: type[ConfigurationError]) -> _T:
+    """Convert parsed data to the dataclass `cls`, raising `error` for the first invalid field.
 
     Args:
-        where: they come from, for messages.
-        what: they should be, like "table of times".
+        source: The origin of the data, for error messages.
+        description: The kind of data expected, e.g. "table of times".
     """
     try:
-        found: _Kind = _adapter(kind).validate_python(data)  # type: ignore[arg-type]  # a class can be hashed
+        instance: _T = _type_adapter(cls).validate_python(data)  # type: ignore[arg-type]  # a class can be hashed
     except ValidationError as problem:
         first = problem.errors()[0]
-        place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"]).lstrip(".")
+        field_path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"]).lstrip(".")
         message = first["msg"][:1].lower() + first["msg"][1:]
         if first["type"] == "dataclass_type":
             message = "expected an object with named values"
-        raise error(f"{where} is not a valid {what}: {f'{place}: ' if place else ''}{message}") from problem
-    except GeartrainError as problem:  # of a class that checks its own values
-        raise error(f"{where} is not a valid {what}: {problem}") from problem
-    return found
+        raise error(
+            f"{source} is not a valid {description}: {f'{field_path}: ' if field_path else ''}{message}"
+        ) from problem
+    except GeartrainError as problem:  # raised by the class's own validation
+        raise error(f"{source} is not a valid {description}: {problem}") from problem
+    return instance
 
 
 @cache
-def _adapter(kind: type[Any]) -> TypeAdapter[Any]:
+def _type_adapter(kind: type[Any]) -> TypeAdapter[Any]:
     return TypeAdapter(kind)

@@ -1,8 +1,4 @@
-"""`key=value,key=value`: how settings stand behind the name of a strategy, task, workload or price model.
-
-split_pairs("servers=4,placement=own", ...)  ->  {"servers": "4", "placement": "own"}
-whole_number("4")  ->  4        number("0.5")  ->  0.5        ValueError for what is none, or is beyond all bounds
-"""
+"""Parses the `key=value,key=value` options after the name of a strategy, task, workload or compute model."""
 
 from __future__ import annotations
 
@@ -10,38 +6,38 @@ import math
 
 from geartrain.common.errors import ConfigurationError
 
-LARGEST = 1e30
-"""Of a setting that is a number: beyond it, what is computed from it would overflow."""
+MAX_FLOAT_OPTION = 1e30
+"""Upper limit for numeric options. Calculations with larger values would overflow."""
 
 
-def split_pairs(text: str, given: str, error: type[ConfigurationError]) -> dict[str, str]:
-    """The settings in a text; `error` where a piece is no `key=value` or a key comes twice.
+def parse_key_values(text: str, full_spec: str, error: type[ConfigurationError]) -> dict[str, str]:
+    """Parse `key=value,...` into a dict of strings. Raises `error` for a malformed item or duplicate key.
 
     Args:
-        text: between the name's colon and the end; may be empty.
-        given: all that the user wrote, for messages.
+        text: The part after the name and colon. May be empty.
+        full_spec: The user's entire string, for error messages.
     """
     pairs: dict[str, str] = {}
-    for piece in text.split(",") if text.strip() else []:
-        key, equals, value = (part.strip() for part in piece.partition("="))
+    for item in text.split(",") if text.strip() else []:
+        key, equals, value = (part.strip() for part in item.partition("="))
         if not (key and equals and value):
-            raise error(f"{piece.strip()!r} in {given!r} is not an option; write key=value")
+            raise error(f"{item.strip()!r} in {full_spec!r} is not an option; write key=value")
         if key in pairs:
-            raise error(f"{key!r} is given twice in {given!r}; leave one of them")
+            raise error(f"{key!r} is given twice in {full_spec!r}; leave one of them")
         pairs[key] = value
     return pairs
 
 
-def whole_number(text: str) -> int:
-    """A whole number of at most 18 digits, as people write them."""
+def parse_int(text: str) -> int:
+    """Parse an integer of at most 19 characters. Raises `ValueError` otherwise."""
     if len(text.strip()) > 19:
         raise ValueError(f"{text[:20]!r}... is too long for a number")
     return int(text)
 
 
-def number(text: str) -> float:
-    """A finite number that can be computed with."""
+def parse_float(text: str) -> float:
+    """Parse a finite float of magnitude at most `MAX_FLOAT_OPTION`. Raises `ValueError` otherwise."""
     value = float(text)
-    if not (math.isfinite(value) and abs(value) <= LARGEST):
+    if not (math.isfinite(value) and abs(value) <= MAX_FLOAT_OPTION):
         raise ValueError(f"{text!r} is out of the range of numbers")
     return value

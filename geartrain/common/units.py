@@ -1,17 +1,16 @@
-"""Text with a unit <-> SI numbers.
+"""Converts between strings with units and numbers in SI base units.
 
-Outside the program a quantity is text with its unit ("25 Gbit/s", "50 us", "80 GiB"); inside it is a plain number of
-seconds, bytes, bytes per second, FLOP, FLOP per second, watts or USD per second. A number without a unit is never
-accepted as text.
+Users write quantities with a unit ("25 Gbit/s", "50 us", "80 GiB"). Internally they are seconds, bytes, bytes per
+second, FLOP, FLOP per second, watts or USD per second. A string without a unit is rejected.
 
-    parse_rate("25 Gbit/s")  ->  3.125e9      bytes per second
-    parse_time("50 us")      ->  5e-05        seconds
-    parse_size("80 GiB")     ->  85899345920  bytes
+    parse_bandwidth("25 Gbit/s")  ->  3.125e9      bytes per second
+    parse_time("50 us")           ->  5e-05        seconds
+    parse_size("80 GiB")          ->  85899345920  bytes
 
-Case matters: `b` and `bit` are bits, `B` is 8 bits; `k M G T P E` are powers of 1000, `Ki Mi Gi Ti Pi` powers of 1024;
-`ms` is a thousandth of a second and `Ms` is nothing. Parsing and exact formatting go through fractions, so both are
-correctly rounded and `parse(format_exact(x)) == x` for zero and every x between `least` and `most` of its quantity.
-What lies outside is refused: no machine has it, and times computed from it would overflow.
+Units are case-sensitive: `b` and `bit` are bits and `B` is bytes; `k M G T P E` are powers of 1000 and `Ki Mi Gi Ti Pi`
+powers of 1024; `ms` is valid and `Ms` is not. Parsing and exact formatting use fractions, so both round correctly and
+`parse(format_exact(x)) == x` for zero and every x in the quantity's range. Values outside that range are unrealistic
+and would overflow, so they are rejected.
 """
 
 import difflib
@@ -29,19 +28,19 @@ QuantityName = Literal["rate", "time", "size", "flops", "flop", "power", "price"
 
 _DECIMAL = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18}
 _BINARY = {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}
-# Digits are held in number, those of exponents to three: "1e999999999 B" would build a number of a billion digits.
-_TEXT = re.compile(
+# Limit the digit counts: "1e999999999 B" would otherwise build a billion-digit number.
+_QUANTITY_PATTERN = re.compile(
     r"\s*([+-]?)(\d{1,400}(?:\.\d{0,400})?|\.\d{1,400})(?:[eE]([+-]?\d{1,3}))?\s*([^\d\s.+-].*?)?\s*", re.ASCII
 )
 
 
-def _prefixed(unit: str, factor: Fraction, binary: bool = True) -> dict[str, Fraction]:
+def _with_prefixes(unit: str, factor: Fraction, binary: bool = True) -> dict[str, Fraction]:
     prefixes = _DECIMAL | (_BINARY if binary else {})
     return {prefix + unit: factor * scale for prefix, scale in prefixes.items()}
 
 
 _BIT = Fraction(1, 8)
-_SIZES = _prefixed("B", Fraction(1)) | _prefixed("bit", _BIT) | _prefixed("b", _BIT)
+_SIZES = _with_prefixes("B", Fraction(1)) | _with_prefixes("bit", _BIT) | _with_prefixes("b", _BIT)
 _TIMES = {
     "s": Fraction(1),
     "ms": Fraction(1, 10**3),
@@ -57,43 +56,45 @@ _TIMES = {
 
 @dataclass(frozen=True)
 class Quantity:
-    """One kind of quantity: the units it may be written in, and the two directions between text and number.
+    """Parses and formats one kind of physical quantity, such as time or size.
 
-    `readable` are the units used to write for people and `exact` those tried for exact text, both smallest first.
-    `least` and `most`, in SI units, are the smallest value above zero and the largest that are accepted.
+    Attributes:
+        display_units: Units used by `format`, smallest first.
+        exact_units: Units tried by `format_exact`.
+        min_value, max_value: The accepted range of nonzero values, in SI units.
     """
 
     name: str
     units: Mapping[str, Fraction]
     example: str
-    readable: tuple[str, ...]
-    exact: tuple[str, ...]
-    least: float
-    most: float
-    whole: bool = False
+    display_units: tuple[str, ...]
+    exact_units: tuple[str, ...]
+    min_value: float
+    max_value: float
+    is_integer: bool = False
 
     def parse(self, text: str) -> float:
-        """The SI number that `text` stands for; UnitError for anything but a number >= 0 followed by a unit."""
+        """Return the SI value of `text`. Raises `UnitError` unless it is a non-negative number with a unit."""
         number, unit = self._split(text)
         if unit not in self.units:
-            raise UnitError(f"{text!r} has the unknown unit {unit!r}. {self._near(unit)}{self._expected()}")
+            raise UnitError(f"{text!r} has the unknown unit {unit!r}. {self._suggest_units(unit)}{self._format_hint()}")
         value = number * self.units[unit]
         if value > sys.float_info.max:
-            raise UnitError(f"{text!r} is too large to compute with. {self._expected()}")
-        found = math.ceil(value) if self.whole else float(value)
-        self.check_range(found, text)
-        return found
+            raise UnitError(f"{text!r} is too large to compute with. {self._format_hint()}")
+        si_value = math.ceil(value) if self.is_integer else float(value)
+        self.check_range(si_value, text)
+        return si_value
 
-    def check_range(self, value: float, given: object) -> None:
-        """UnitError for an SI number that no machine has; `given` is what the user wrote."""
-        if value and not self.least <= value <= self.most:
-            small, large = (self.format(limit) for limit in (self.least, self.most))
-            which = "small" if value < self.least else "large"
-            raise UnitError(f"{given!r} is too {which}: a {self.name} is zero, or from {small} to {large}.")
+    def check_range(self, value: float, raw_value: object) -> None:
+        """Raise `UnitError` if a nonzero SI value is out of range. The message quotes `raw_value`."""
+        if value and not self.min_value <= value <= self.max_value:
+            small, large = (self.format(limit) for limit in (self.min_value, self.max_value))
+            direction = "small" if value < self.min_value else "large"
+            raise UnitError(f"{raw_value!r} is too {direction}: a {self.name} is zero, or from {small} to {large}.")
 
     def format(self, value: float, units: tuple[str, ...] = (), digits: int = 4) -> str:
-        """`value` for people, rounded to `digits` significant digits, in the largest fitting unit."""
-        units = units or self.readable
+        """Format `value` with `digits` significant digits in the largest unit that fits."""
+        units = units or self.display_units
         self._check(value)
         for unit in reversed(units):
             scaled = float(f"{float(value / self.units[unit]):.{digits}g}")
@@ -103,22 +104,22 @@ class Quantity:
         raise AssertionError("unreachable: the smallest unit always fits")
 
     def format_exact(self, value: float) -> str:
-        """The shortest text that parses back to exactly `value`."""
+        """Return the shortest string that parses back to exactly `value`."""
         self._check(value)
-        if self.whole and (value != int(value) or value > self.most):
+        if self.is_integer and (value != int(value) or value > self.max_value):
             raise UnitError(f"{value!r} cannot be written exactly as a {self.name}: it must be whole and below 2**63.")
-        best = f"{value!r} {self.exact[0]}"
-        for unit in self.exact:
+        best = f"{value!r} {self.exact_units[0]}"
+        for unit in self.exact_units:
             quotient = Fraction(value) / self.units[unit]
             if quotient >= 2**1023 or (quotient and quotient < Fraction(1, 10**300)):
                 continue
             number = repr(float(quotient)).removesuffix(".0") if quotient.denominator > 1 else str(quotient)
             text = f"{number} {unit}"
-            if len(text) < len(best) and self._reads_as(text, value):
+            if len(text) < len(best) and self._parses_to(text, value):
                 best = text
         return best
 
-    def _reads_as(self, text: str, value: float) -> bool:
+    def _parses_to(self, text: str, value: float) -> bool:
         try:
             return self.parse(text) == value
         except UnitError:  # rounded up, past the largest number
@@ -126,33 +127,33 @@ class Quantity:
 
     def _split(self, text: object) -> tuple[Fraction, str]:
         if isinstance(text, bool) or not isinstance(text, (str, int, float)):
-            raise UnitError(f"{text!r} is not a valid {self.name}. {self._expected()}")
+            raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
         if not isinstance(text, str):
-            raise UnitError(f"{text!r} is a bare number: which unit? {self._expected()}")
-        found = _TEXT.fullmatch(text)
-        if not found:
-            raise UnitError(f"{text!r} is not a valid {self.name}. {self._expected()}")
-        sign, digits, exponent, unit = found.groups()
+            raise UnitError(f"{text!r} is a bare number: which unit? {self._format_hint()}")
+        match = _QUANTITY_PATTERN.fullmatch(text)
+        if not match:
+            raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
+        sign, digits, exponent, unit = match.groups()
         if unit is None:
-            raise UnitError(f"{text!r} is a bare number: which unit? {self._expected()}")
+            raise UnitError(f"{text!r} is a bare number: which unit? {self._format_hint()}")
         if sign == "-":
-            raise UnitError(f"{text!r} is negative; a {self.name} is zero or more. {self._expected()}")
+            raise UnitError(f"{text!r} is negative; a {self.name} is zero or more. {self._format_hint()}")
         return Fraction(digits) * Fraction(10) ** int(exponent or 0), unit
 
-    def _near(self, unit: str) -> str:
-        def plain(name: str) -> str:
+    def _suggest_units(self, unit: str) -> str:
+        def normalize(name: str) -> str:
             return re.sub("ps$", "/s", name.lower().replace("bit", "b").replace("flops", "flop/s"))
 
-        near = [name for name in self.units if plain(name) == plain(unit)]
-        near = near or difflib.get_close_matches(unit, self.units, n=2, cutoff=0.5)
-        if not near:
+        suggestions = [name for name in self.units if normalize(name) == normalize(unit)]
+        suggestions = suggestions or difflib.get_close_matches(unit, self.units, n=2, cutoff=0.5)
+        if not suggestions:
             return ""
-        return f"Nearest: {', '.join(f'{name!r} ({self._meaning(name)})' for name in near)}. "
+        return f"Nearest: {', '.join(f'{name!r} ({self._describe_unit(name)})' for name in suggestions)}. "
 
-    def _meaning(self, unit: str) -> str:
-        return f"{float(self.units[unit]):g} {self.exact[0]}"
+    def _describe_unit(self, unit: str) -> str:
+        return f"{float(self.units[unit]):g} {self.exact_units[0]}"
 
-    def _expected(self) -> str:
+    def _format_hint(self) -> str:
         return f'Write a {self.name} as text with a unit, like "{self.example}"; case matters.'
 
     def _check(self, value: float) -> None:
@@ -160,123 +161,123 @@ class Quantity:
             raise UnitError(f"{value!r} cannot be written as a {self.name}: it must be finite and not negative.")
 
 
-RATE = Quantity(
+BANDWIDTH = Quantity(
     name="rate",
     units={f"{unit}/s": factor for unit, factor in _SIZES.items()},
     example="25 Gbit/s",
-    readable=("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"),
-    exact=("B/s", "bit/s", "kbit/s", "Mbit/s", "Gbit/s", "kB/s", "MB/s", "GB/s", "TB/s"),
-    least=0.125,
-    most=1e30,
+    display_units=("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"),
+    exact_units=("B/s", "bit/s", "kbit/s", "Mbit/s", "Gbit/s", "kB/s", "MB/s", "GB/s", "TB/s"),
+    min_value=0.125,
+    max_value=1e30,
 )
 TIME = Quantity(
     name="time",
     units=_TIMES,
     example="50 us",
-    readable=("ps", "ns", "us", "ms", "s"),
-    exact=("s", "ms", "us", "ns"),
-    least=1e-15,
-    most=1e11,
+    display_units=("ps", "ns", "us", "ms", "s"),
+    exact_units=("s", "ms", "us", "ns"),
+    min_value=1e-15,
+    max_value=1e11,
 )
 SIZE = Quantity(
     name="size",
     units=_SIZES,
     example="80 GiB",
-    readable=("B", "kB", "MB", "GB", "TB", "PB"),
-    exact=("B", "kB", "MB", "GB", "KiB", "MiB", "GiB", "TiB"),
-    least=1,
-    most=2**63 - 1,
-    whole=True,
+    display_units=("B", "kB", "MB", "GB", "TB", "PB"),
+    exact_units=("B", "kB", "MB", "GB", "KiB", "MiB", "GiB", "TiB"),
+    min_value=1,
+    max_value=2**63 - 1,
+    is_integer=True,
 )
 FLOPS = Quantity(
     name="compute rate",
-    units=_prefixed("FLOP/s", Fraction(1), binary=False),
+    units=_with_prefixes("FLOP/s", Fraction(1), binary=False),
     example="312 TFLOP/s",
-    readable=("FLOP/s", "kFLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s", "EFLOP/s"),
-    exact=("FLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s"),
-    least=1,
-    most=1e30,
+    display_units=("FLOP/s", "kFLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s", "EFLOP/s"),
+    exact_units=("FLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s"),
+    min_value=1,
+    max_value=1e30,
 )
 FLOP = Quantity(
     name="count of FLOP",
-    units=_prefixed("FLOP", Fraction(1), binary=False),
+    units=_with_prefixes("FLOP", Fraction(1), binary=False),
     example="6 GFLOP",
-    readable=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP"),
-    exact=("FLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP"),
-    least=1,
-    most=1e30,
+    display_units=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP"),
+    exact_units=("FLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP"),
+    min_value=1,
+    max_value=1e30,
 )
 POWER = Quantity(
     name="power",
-    units=_prefixed("W", Fraction(1), binary=False),
+    units=_with_prefixes("W", Fraction(1), binary=False),
     example="700 W",
-    readable=("W", "kW", "MW"),
-    exact=("W", "kW", "MW"),
-    least=1e-6,
-    most=1e12,
+    display_units=("W", "kW", "MW"),
+    exact_units=("W", "kW", "MW"),
+    min_value=1e-6,
+    max_value=1e12,
 )
 PRICE = Quantity(
     name="price",
     units={"USD/s": Fraction(1), "USD/h": Fraction(1, 3600)},
     example="32.77 USD/h",
-    readable=("USD/h",),
-    exact=("USD/s", "USD/h"),
-    least=1e-12,
-    most=1e9,
+    display_units=("USD/h",),
+    exact_units=("USD/s", "USD/h"),
+    min_value=1e-12,
+    max_value=1e9,
 )
-ARRIVALS = Quantity(
+SAMPLE_RATE = Quantity(
     name="rate of arriving data",
-    units=_prefixed("samples/s", Fraction(1), binary=False),
+    units=_with_prefixes("samples/s", Fraction(1), binary=False),
     example="50 ksamples/s",
-    readable=("samples/s", "ksamples/s", "Msamples/s"),
-    exact=("samples/s", "ksamples/s", "Msamples/s"),
-    least=1e-6,
-    most=1e18,
+    display_units=("samples/s", "ksamples/s", "Msamples/s"),
+    exact_units=("samples/s", "ksamples/s", "Msamples/s"),
+    min_value=1e-6,
+    max_value=1e18,
 )
 QUANTITIES: Mapping[str, Quantity] = {
-    "rate": RATE,
+    "rate": BANDWIDTH,
     "time": TIME,
     "size": SIZE,
     "flops": FLOPS,
     "flop": FLOP,
     "power": POWER,
     "price": PRICE,
-    "arrivals": ARRIVALS,
+    "arrivals": SAMPLE_RATE,
 }
 
 
-def parse_rate(text: str) -> float:
-    """Bytes per second: `parse_rate("25 Gbit/s") == 3.125e9`."""
-    return RATE.parse(text)
+def parse_bandwidth(text: str) -> float:
+    """Parse a bandwidth into bytes per second: `parse_bandwidth("25 Gbit/s") == 3.125e9`."""
+    return BANDWIDTH.parse(text)
 
 
 def parse_time(text: str) -> float:
-    """Seconds: `parse_time("50 us") == 5e-5`."""
+    """Parse a duration into seconds: `parse_time("50 us") == 5e-5`."""
     return TIME.parse(text)
 
 
 def parse_size(text: str) -> int:
-    """Bytes, a part of a byte counted as a whole one: `parse_size("1.5 KiB") == 1536`."""
+    """Parse a size into bytes, rounding up: `parse_size("1.5 KiB") == 1536`."""
     return int(SIZE.parse(text))
 
 
 def parse_flops(text: str) -> float:
-    """FLOP per second: `parse_flops("312 TFLOP/s") == 3.12e14`."""
+    """Parse a compute throughput into FLOP per second: `parse_flops("312 TFLOP/s") == 3.12e14`."""
     return FLOPS.parse(text)
 
 
 def parse_flop(text: str) -> float:
-    """A count of floating-point operations: `parse_flop("6 GFLOP") == 6e9`."""
+    """Parse a count of floating-point operations: `parse_flop("6 GFLOP") == 6e9`."""
     return FLOP.parse(text)
 
 
-def format_rate(value: float, unit: Literal["bit", "B"] = "bit") -> str:
-    """A rate for people, in bits (wires) or bytes (memory): `format_rate(3.125e9) == "25 Gbit/s"`."""
-    return RATE.format(value, tuple(f"{prefix}{unit}/s" for prefix in ("", "k", "M", "G", "T")))
+def format_bandwidth(value: float, unit: Literal["bit", "B"] = "bit") -> str:
+    """Format bytes per second in bits (for links) or bytes (for memory), e.g. 3.125e9 as "25 Gbit/s"."""
+    return BANDWIDTH.format(value, tuple(f"{prefix}{unit}/s" for prefix in ("", "k", "M", "G", "T")))
 
 
 def format_time(value: float) -> str:
-    """A time for people: `format_time(0.000412) == "412 us"`; minutes from two minutes on, hours from two hours on."""
+    """Format seconds, e.g. 0.000412 as "412 us". Uses minutes from 2 minutes and hours from 2 hours."""
     if value == 0:
         return "0 s"
     if value >= 7200:
@@ -285,20 +286,20 @@ def format_time(value: float) -> str:
 
 
 def format_size(value: float, binary: bool = False) -> str:
-    """A size for people: `format_size(1.2e6) == "1.2 MB"`; with `binary`, "80 GiB"."""
+    """Format bytes, e.g. 1.2e6 as "1.2 MB". With `binary`, uses units such as GiB."""
     return SIZE.format(value, ("B", "KiB", "MiB", "GiB", "TiB", "PiB") if binary else ())
 
 
 def format_flops(value: float) -> str:
-    """A compute rate for people: `format_flops(3.12e14) == "312 TFLOP/s"`."""
+    """Format FLOP per second, e.g. 3.12e14 as "312 TFLOP/s"."""
     return FLOPS.format(value)
 
 
 def format_flop(value: float) -> str:
-    """An amount of compute for people: `format_flop(6e9) == "6 GFLOP"`."""
+    """Format a FLOP count, e.g. 6e9 as "6 GFLOP"."""
     return FLOP.format(value)
 
 
 def format_exact(value: float, quantity: QuantityName) -> str:
-    """The shortest text that parses back to exactly `value`: `format_exact(3.125e9, "rate") == "25 Gbit/s"`."""
+    """Return the shortest string that parses back to exactly `value`, e.g. "25 Gbit/s" for a rate of 3.125e9."""
     return QUANTITIES[quantity].format_exact(value)

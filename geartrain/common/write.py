@@ -1,10 +1,7 @@
-"""Files that geartrain writes: whole or not at all, and by one run at a time.
+"""Atomic file writes and exclusive locks on output folders.
 
-    write_together({path: content, ...})     under other names first, then renamed in this order
-    make_folder(path), check_file(path)      before anything runs: TaskError where nothing can be written
-    with used_alone(folder): ...             TaskError while another process is in there
-
-What fails while something runs (the disk is full, the folder is gone or has become read-only) is an OutputError.
+Problems found before a run raise `TaskError`. Failures during a run (a full disk, a deleted or read-only folder) raise
+`OutputError`.
 """
 
 from __future__ import annotations
@@ -23,22 +20,22 @@ from typing import IO
 from geartrain.common.errors import OutputError, TaskError
 from geartrain.common.units import format_size
 
-LOCK = ".in-use"
-"""Stands in a folder while a run writes there; what keeps others out is the system's lock on it, not the file."""
+LOCK_FILE = ".in-use"
+"""Name of an output folder's lock file. The OS lock on it excludes other runs; its mere existence does not."""
 
-_FULL = {errno.ENOSPC, errno.EDQUOT}
-_NO_LOCKS = {errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
+_DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
+_LOCK_UNSUPPORTED_ERRNOS = {errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
 
 
-def write_together(contents: Mapping[Path, bytes]) -> None:
-    """Write all files under temporary names, then rename them in the order given; on an error none is left behind.
+def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
+    """Write all files under temporary names, then rename them in order. No temporary file is left on error.
 
-    They are on the disk before they are renamed, so that a machine that loses power has the old file or the new one.
+    Files are synced before renaming, so a power failure leaves either the old or the new version.
     """
     temporary: dict[Path, Path] = {}
     try:
         for target, content in contents.items():
-            with writing(target):
+            with report_write_errors(target):
                 handle, name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name[:200]}.")
                 temporary[target] = Path(name)
                 with os.fdopen(handle, "wb") as file:
@@ -46,9 +43,9 @@ def write_together(contents: Mapping[Path, bytes]) -> None:
                     file.flush()
                     os.fsync(file.fileno())
                 Path(name).chmod(0o666 & ~_umask())
-        for target, name_now in temporary.items():
-            with writing(target):
-                name_now.replace(target)
+        for target, temp_path in temporary.items():
+            with report_write_errors(target):
+                temp_path.replace(target)
     finally:
         for leftover in temporary.values():
             with contextlib.suppress(OSError):
@@ -56,8 +53,8 @@ def write_together(contents: Mapping[Path, bytes]) -> None:
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
-    """Around what writes a file or folder: the system's errors become an OutputError that names it."""
+def report_write_errors(path: Path) -> Iterator[None]:
+    """Convert an `OSError` raised inside this block into an `OutputError` that names `path`."""
     try:
         yield
     except OSError as error:
@@ -69,14 +66,14 @@ def _reason(error: OSError) -> str:
 
 
 def _advice(error: OSError, path: Path) -> str:
-    if error.errno in _FULL:
-        return f"free some disk space ({_room(path)} free), or use a folder on another disk"
+    if error.errno in _DISK_FULL_ERRNOS:
+        return f"free some disk space ({_format_free_space(path)} free), or use a folder on another disk"
     if error.errno == errno.ENOENT:
         return "the folder existed before: do not move or delete it during a run"
     return "make it writable, or use another folder"
 
 
-def _room(path: Path) -> str:
+def _format_free_space(path: Path) -> str:
     try:
         return format_size(shutil.disk_usage(path.parent).free)
     except OSError:
@@ -84,7 +81,7 @@ def _room(path: Path) -> str:
 
 
 def make_folder(path: Path) -> None:
-    """Make a folder, if there is none, and try whether files can be written there; TaskError if not."""
+    """Create a folder if needed. Raises `TaskError` if files cannot be written to it."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=path) as file:
@@ -97,65 +94,64 @@ def make_folder(path: Path) -> None:
         ) from error
 
 
-def check_file(path: str | Path) -> None:
-    """TaskError when a file of that name could not be written."""
+def check_writable(path: str | Path) -> None:
+    """Raise `TaskError` if a file cannot be written at `path`. Creates the parent folder."""
     if Path(path).is_dir():
         raise TaskError(f"cannot write to {str(path)!r}: it is a folder; give the name of a file")
     make_folder(Path(path).absolute().parent)
 
 
 @contextmanager
-def used_alone(folder: Path) -> Iterator[None]:
-    """Keep other runs out of a folder; TaskError where one is there.
+def lock_folder(folder: Path) -> Iterator[None]:
+    """Hold an exclusive lock on `folder`. Raises `TaskError` if another run holds it.
 
-    The system gives the lock back when the process ends, however it ends. On file systems without locks nothing is
-    kept out.
+    The OS releases the lock however the process ends. Has no effect on file systems without locks.
     """
-    file = _locked(folder)
+    file = _acquire_lock(folder)
     try:
         yield
     finally:
         if file is not None:
             with contextlib.suppress(OSError):
-                (folder / LOCK).unlink()
+                (folder / LOCK_FILE).unlink()
             file.close()
 
 
-def _locked(folder: Path) -> IO[str] | None:
-    """The open file whose lock this process holds; None where there are no locks."""
+def _acquire_lock(folder: Path) -> IO[str] | None:
+    """Lock the folder and return the open lock file, or None if locking is not supported."""
     try:
         import fcntl
     except ImportError:  # Windows
         return None
-    path = folder / LOCK
+    path = folder / LOCK_FILE
     while True:
-        with writing(path):
+        with report_write_errors(path):
             file = open(path, "a+", encoding="utf-8")  # noqa: SIM115 - it is open as long as the lock is held
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             file.seek(0)
-            who = file.read(100).strip()
+            holder = file.read(100).strip()
             file.close()
             raise TaskError(
-                f"another run is writing to {str(folder)!r}{f' ({who})' if who else ''}\n"
+                f"another run is writing to {str(folder)!r}{f' ({holder})' if holder else ''}\n"
                 "  wait until it ends, or give another folder"
             ) from None
         except OSError as error:
             file.close()
-            if error.errno in _NO_LOCKS:
+            if error.errno in _LOCK_UNSUPPORTED_ERRNOS:
                 return None
             raise
-        if _is_at(file, path):
-            with contextlib.suppress(OSError):  # who it is only helps whoever is kept out
+        if _is_same_file(file, path):
+            with contextlib.suppress(OSError):  # the holder's name is only used in error messages
                 file.truncate(0)
                 file.write(f"process {os.getpid()} on {platform.node()}")
                 file.flush()
             return file
-        file.close()  # whoever held it has just ended, and has taken the file away
+        file.close()  # the previous holder just deleted the file, so retry
 
 
-def _is_at(file: IO[str], path: Path) -> bool:
+def _is_same_file(file: IO[str], path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
     except FileNotFoundError:
@@ -163,7 +159,7 @@ def _is_at(file: IO[str], path: Path) -> bool:
 
 
 def _umask() -> int:
-    """What the process takes away from a new file's rights; a temporary file would otherwise stay private."""
+    """Return the process umask, needed to give temporary files normal permissions."""
     mask = os.umask(0)
     os.umask(mask)
     return mask

@@ -1,1 +1,1 @@
-"""What methods share: compression, replica groups, mixing matrices, asynchronous servers, closed forms, papers."""
+"""Building blocks for strategies: collectives, compression, averaging, servers and parallelism."""

@@ -1,1 +1,1 @@
-"""What runs a rank's program: `real` (torch.distributed) and `simulated` (a virtual clock)."""
+"""Engines that run a program on every rank of a real, emulated or simulated cluster."""

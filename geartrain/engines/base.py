@@ -1,4 +1,4 @@
-"""`Engine`: runs `main(ctx)` on every rank of a cluster and hands back the logs."""
+"""The `Engine` interface, which runs `main(ctx)` on every rank and returns the logs."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.events import Kind
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.events import FaultKind
+from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.log import RunRecord
 from geartrain.training.core.context import Context
@@ -16,19 +16,19 @@ from geartrain.training.core.strategy import OnLostWorker
 
 
 @runtime_checkable
-class Trains(Protocol):
-    """A `main(ctx)` that says what becomes of its run when a worker is lost, as a `Training` does."""
+class HasLostWorkerPolicy(Protocol):
+    """A rank program, such as a `Trainer`, that declares how it handles a lost worker."""
 
     @property
     def on_lost_worker(self) -> OnLostWorker: ...
 
 
 class Engine(ABC):
-    """Runs a rank program.
+    """Base class for engines that run a program on every rank of a cluster.
 
     Attributes:
-        name: as on the command line.
-        capabilities: of "real_time", "virtual_time", "meta" (tensors without numbers), "gpu".
+        name: Name on the command line.
+        capabilities: Subset of "real_time", "virtual_time", "meta" (meta tensors) and "gpu".
     """
 
     name: ClassVar[str]
@@ -41,7 +41,7 @@ class Engine(ABC):
         cluster: Cluster,
         *,
         workers: int,
-        services: Sequence[ServicePlace] = (),
+        services: Sequence[ServicePlacement] = (),
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
@@ -52,19 +52,22 @@ class Engine(ABC):
         """
 
 
-_REAL_EVENTS: dict[str, frozenset[Kind]] = {"real": frozenset(), "emulated": frozenset({"slows", "down", "bandwidth"})}
-"""Events that engines in real time can bring about; the simulated one supports all."""
+_SUPPORTED_EVENTS: dict[str, frozenset[FaultKind]] = {
+    "real": frozenset(),
+    "emulated": frozenset({"slows", "down", "bandwidth"}),
+}
+"""Fault kinds that each real-time engine can inject. The simulated engine supports all."""
 
 
 def check_events(cluster: Cluster, engine: str) -> None:
-    """ConfigurationError where a cluster plans events that an engine does not honour."""
-    supported = _REAL_EVENTS.get(engine)
-    refused = [event for event in cluster.events if supported is not None and event.action.kind not in supported]
-    if refused:
-        does = " and ".join(dict.fromkeys(f'"{event.action}"' for event in refused))
-        only = f" (only {', '.join(sorted(supported))})" if supported else ""
+    """Raise `ConfigurationError` if the cluster schedules faults that `engine` cannot inject."""
+    supported = _SUPPORTED_EVENTS.get(engine)
+    unsupported = [event for event in cluster.events if supported is not None and event.action.kind not in supported]
+    if unsupported:
+        actions = " and ".join(dict.fromkeys(f'"{event.action}"' for event in unsupported))
+        hint = f" (only {', '.join(sorted(supported))})" if supported else ""
         raise ConfigurationError(
-            f"cluster {cluster.name!r} has planned events ([[events]]), {does}, which engine {engine} does not "
-            f"support{only}; the simulated one does.\n"
+            f"cluster {cluster.name!r} has planned events ([[events]]), {actions}, which engine {engine} does not "
+            f"support{hint}; the simulated one does.\n"
             "  use --engine simulated or `geartrain simulate`, or remove the events from the cluster file"
         )

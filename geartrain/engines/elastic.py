@@ -1,11 +1,11 @@
-"""Training on machines that come and go: generation after generation of workers, each from a checkpoint.
+"""Elastic training as a sequence of worker generations, each resuming from a checkpoint.
 
-    a machine dies      what was learned since the last checkpoint is lost; after `detect` + `restart` of the cluster's
-                        `recovery`, those who are there go on from it
-    it leaves or joins  all workers save after the same step, and go on from there with the others
+If a node dies, progress since the last checkpoint is lost, and the others resume after the `detect` and `restart` times
+of the cluster's `recovery`. If a node leaves or joins, all workers checkpoint after the same step and resume with the
+new membership.
 
-A method that can reshard its state goes on with any number of workers; another one waits until all machines are back.
-The engine runs one generation at a time; what differs between engines is how they notice, and what a second is.
+Strategies that can reshard their state resume with any number of workers. Others wait for all nodes to return. Engines
+run one generation at a time and differ only in how they detect changes and measure time.
 """
 
 from __future__ import annotations
@@ -20,199 +20,239 @@ from pathlib import Path
 
 from geartrain.common.errors import RankFailed
 from geartrain.common.units import format_time
-from geartrain.perf.cluster.fault_schedule import Change, Timetable, incidents
+from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange, list_incidents
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.generations import Generation, joined_generations
+from geartrain.perf.trace.generations import Generation, merge_generations
 from geartrain.perf.trace.log import Restart, RunRecord
-from geartrain.training.checkpoint.manager import Checkpoints, Saved, latest, read_info
-from geartrain.training.trainer import Training
+from geartrain.training.checkpoint.manager import (
+    CheckpointConfig,
+    CheckpointMetadata,
+    latest_checkpoint,
+    read_checkpoint_metadata,
+)
+from geartrain.training.trainer import Trainer
 
-SAVED_EVERY = 10
-"""Steps between checkpoints where a machine may be lost and nothing else was said; chosen."""
-IN_VAIN = 20
-"""Restarts in a row from the same checkpoint after which a run is given up; chosen."""
-MOST_CHANGES = 10_000
-"""Machines that may go or come while enough of them are waited for; chosen."""
+DEFAULT_CHECKPOINT_INTERVAL = 10
+"""Chosen default for the steps between checkpoints when a node may be lost."""
+MAX_RESTARTS_WITHOUT_PROGRESS = 20
+"""Chosen limit on consecutive restarts from the same checkpoint."""
+MAX_MEMBERSHIP_CHANGES = 10_000
+"""Chosen limit on membership changes while waiting for enough nodes."""
 
 
 @dataclass(frozen=True)
-class Ended:
-    """How a generation ended: `lost` is the change that ended it at once, if one did."""
+class GenerationResult:
+    """The result of one generation of workers. `lost` is the node failure that aborted it, if any."""
 
     record: RunRecord
-    lost: Change | None = None
+    lost: MembershipChange | None = None
 
     @property
-    def left(self) -> int | None:
-        """The number of steps after which all saved and left, if they did."""
+    def exit_step(self) -> int | None:
+        """The step after which all workers checkpointed and exited, or None if they did not."""
         return next((result["left"] for result in self.record.results if result), None)
 
 
-Once = Callable[[Training, Placement, float], Ended]
-"""Runs one generation, on the machines of a placement, from a moment of the run's clock on."""
+GenerationRunner = Callable[[Trainer, Placement, float], GenerationResult]
+"""Runs one generation, given the training, its placement and its start time on the run's clock."""
 
 
 @contextmanager
-def saving(main: Training, every: int) -> Iterator[Training]:
-    """The training with checkpoints, wherever they lie: every so many steps unless it says how often."""
+def with_checkpoints(main: Trainer, every: int) -> Iterator[Trainer]:
+    """Yield `main` with checkpointing enabled, defaulting to a temporary folder and interval `every`."""
     with tempfile.TemporaryDirectory(prefix="geartrain-") as folder:
-        plan = main.checkpoints or Checkpoints(folder=Path(folder))
-        yield replace(main, checkpoints=replace(plan, every=plan.every or every))
+        config = main.checkpoints or CheckpointConfig(folder=Path(folder))
+        yield replace(main, checkpoints=replace(config, every=config.every or every))
 
 
 class ElasticRun:
-    """See the module.
+    """Runs a training across node failures, departures and arrivals by restarting from checkpoints.
 
     Args:
-        main: with or without checkpoints of its own.
-        cluster, workers: where, and how many when no machine is missing.
-        seed: of the run.
-        once: see `Once`.
+        main: The training, with or without its own checkpoint options.
+        cluster, workers: The cluster, and the worker count with all nodes present.
+        seed: Seed of the run.
+        run_generation: Runs one generation on the engine.
     """
 
-    def __init__(self, main: Training, cluster: Cluster, workers: int, seed: int, once: Once) -> None:
-        self._main, self._cluster, self._workers, self._once = main, cluster, workers, once
-        self._full = self._place(frozenset())
-        self._nodes = set(self._full.nodes)
-        self._timetable = Timetable(cluster, self._full.num_nodes, seed)
+    def __init__(
+        self, main: Trainer, cluster: Cluster, workers: int, seed: int, run_generation: GenerationRunner
+    ) -> None:
+        self._main, self._cluster, self._workers, self._run_generation = main, cluster, workers, run_generation
+        self._full_placement = self._placement_without(frozenset())
+        self._nodes = set(self._full_placement.nodes)
+        self._fault_schedule = FaultSchedule(cluster, self._full_placement.num_nodes, seed)
         self._generations: list[Generation] = []
         self._restarts: list[Restart] = []
 
     def run(self) -> RunRecord:
-        """The record of the whole run; RankFailed when it cannot go on."""
-        # Where the others go on without a lost worker, only those who join need a checkpoint, and then one is made.
+        """Return the record of all generations. Raise `RankFailed` if training cannot continue."""
+        # A strategy that survives lost workers needs a checkpoint only for joins, and saves one then.
         needed = self._main.on_lost_worker != "survives" or self._main.services(self._workers)
-        with saving(self._main, SAVED_EVERY if needed else 0) as main:
+        with with_checkpoints(self._main, DEFAULT_CHECKPOINT_INTERVAL if needed else 0) as main:
             assert main.checkpoints is not None, "it saves"
             return self._run(main.checkpoints)
 
-    def _run(self, plan: Checkpoints) -> RunRecord:
-        saved = read_info(plan.resume) if plan.resume else None
-        begins, away = self._ready(saved.moment if saved else 0.0, saved)
+    def _run(self, config: CheckpointConfig) -> RunRecord:
+        checkpoint = read_checkpoint_metadata(config.resume) if config.resume else None
+        start_time, absent_nodes = self._next_runnable_time(checkpoint.moment if checkpoint else 0.0, checkpoint)
         while True:
-            place, before = self._place(away), saved
-            going_on = replace(plan, resume=saved.path if saved else None, moment=begins)
-            ended = self._once(replace(self._main, checkpoints=going_on), place, begins)
-            if ended.lost is None and ended.left is None:
-                return self._whole(ended.record, place, begins, saved)
-            found = latest(plan.folder)
-            saved = read_info(found) if found else before
-            time = ended.lost.time if ended.lost else saved.moment if saved else begins
-            self._keep(ended, place, begins, before, saved, time)
-            resumed, away = self._ready(time + self._pause(ended, saved, place), saved)
+            placement, previous = self._placement_without(absent_nodes), checkpoint
+            resume_config = replace(config, resume=checkpoint.path if checkpoint else None, resume_time=start_time)
+            outcome = self._run_generation(replace(self._main, checkpoints=resume_config), placement, start_time)
+            if outcome.lost is None and outcome.exit_step is None:
+                return self._merge_records(outcome.record, placement, start_time, checkpoint)
+            latest_path = latest_checkpoint(config.folder)
+            checkpoint = read_checkpoint_metadata(latest_path) if latest_path else previous
+            time = outcome.lost.time if outcome.lost else checkpoint.moment if checkpoint else start_time
+            self._record_generation(outcome, placement, start_time, previous, checkpoint, time)
+            resumed, absent_nodes = self._next_runnable_time(
+                time + self._downtime(outcome, checkpoint, placement), checkpoint
+            )
             restart = Restart(
                 time=time,
                 resumed=resumed,
-                step=saved.step if saved else 0,
+                step=checkpoint.step if checkpoint else 0,
                 lost_work=time - self._generations[-1].until,
-                workers=self._place(away).num_workers,
-                why=self._why(ended, begins, time),
+                workers=self._placement_without(absent_nodes).num_workers,
+                why=self._restart_reason(outcome, start_time, time),
             )
             self._restarts.append(restart)
             self._check_progress()
-            begins = resumed
+            start_time = resumed
 
     def _check_progress(self) -> None:
-        """RankFailed where machines are lost again and again before anything is saved."""
-        last = self._restarts[-IN_VAIN:]
-        if len(last) == IN_VAIN and len({restart.step for restart in last}) == 1 and last[0].lost_work > 0:
+        """Raise `RankFailed` if nodes keep failing before the next checkpoint is saved."""
+        last = self._restarts[-MAX_RESTARTS_WITHOUT_PROGRESS:]
+        if (
+            len(last) == MAX_RESTARTS_WITHOUT_PROGRESS
+            and len({restart.step for restart in last}) == 1
+            and last[0].lost_work > 0
+        ):
             raise RankFailed(
-                f"training with {self._main.strategy} began {IN_VAIN} times again with step {last[0].step}: "
+                f"training with {self._main.strategy} began {MAX_RESTARTS_WITHOUT_PROGRESS} times again with step {last[0].step}: "
                 "machines fail before the next checkpoint is saved.\n"
                 "  save more often (--checkpoint-every), or use rarer events or a strategy that survives them"
             )
 
-    # --- who goes on, and when --------------------------------------------------------------------------------------
+    # Membership and restart times
 
-    def _place(self, away: frozenset[int]) -> Placement:
-        workers = Placement(self._cluster, self._workers, (), away).num_workers
-        return Placement(self._cluster, self._workers, self._main.services(workers), away)
+    def _placement_without(self, absent_nodes: frozenset[int]) -> Placement:
+        workers = Placement(self._cluster, self._workers, (), absent_nodes).num_workers
+        return Placement(self._cluster, self._workers, self._main.services(workers), absent_nodes)
 
-    def _ready(self, moment: float, saved: Saved | None) -> tuple[float, frozenset[int]]:
-        """When enough machines are there to go on, from `moment` on, and which are not there then."""
-        away, changes = set(self._timetable.away_at_start()), self._timetable.changes()
-        coming = next(changes, None)
-        for _ in range(MOST_CHANGES):
-            while coming is not None and coming.time <= moment:
-                (away.discard if coming.how == "joins" else away.add)(coming.node)
-                coming = next(changes, None)
-            if self._can_run(frozenset(away), saved):
-                return moment, frozenset(away)
-            if coming is None:
+    def _next_runnable_time(self, now: float, checkpoint: CheckpointMetadata | None) -> tuple[float, frozenset[int]]:
+        """Return the earliest time from `now` with enough nodes to train, and the nodes absent then."""
+        absent_nodes, changes = set(self._fault_schedule.absent_at_start()), self._fault_schedule.membership_changes()
+        next_change = next(changes, None)
+        for _ in range(MAX_MEMBERSHIP_CHANGES):
+            while next_change is not None and next_change.time <= now:
+                (absent_nodes.discard if next_change.kind == "joins" else absent_nodes.add)(next_change.node)
+                next_change = next(changes, None)
+            if self._can_run(frozenset(absent_nodes), checkpoint):
+                return now, frozenset(absent_nodes)
+            if next_change is None:
                 break
-            begun = self._scaled(self._cluster.recovery.restart) if coming.how == "joins" else 0.0
-            moment = max(moment, coming.time + begun)
-        names = ", ".join(self._cluster.node_name(node) for node in sorted(away & self._nodes))
+            startup_time = self._scaled(self._cluster.recovery.restart) if next_change.kind == "joins" else 0.0
+            now = max(now, next_change.time + startup_time)
+        names = ", ".join(self._cluster.node_name(node) for node in sorted(absent_nodes & self._nodes))
         raise RankFailed(
-            f"training with {self._main.strategy} cannot continue at t = {format_time(moment)}: it needs all machines, "
+            f"training with {self._main.strategy} cannot continue at t = {format_time(now)}: it needs all machines, "
             f"and {names} will not all come back.\n"
             '  let other machines replace them (action = "dies for 5 min"), '
             "or use a strategy that continues with fewer "
             "workers, see `geartrain strategies`"
         )
 
-    def _can_run(self, away: frozenset[int], saved: Saved | None) -> bool:
-        """Whether the method can train on the machines that are there, from what was saved."""
-        if away >= set(self._full.nodes[: self._workers]) or away & set(self._full.nodes[self._workers :]):
+    def _can_run(self, absent_nodes: frozenset[int], checkpoint: CheckpointMetadata | None) -> bool:
+        """Return whether the strategy can resume from `checkpoint` without `absent_nodes`."""
+        if absent_nodes >= set(self._full_placement.nodes[: self._workers]) or absent_nodes & set(
+            self._full_placement.nodes[self._workers :]
+        ):
             return False
-        place = self._place(away)
-        if saved is not None and len(place.services) != saved.num_services:
+        placement = self._placement_without(absent_nodes)
+        if checkpoint is not None and len(placement.services) != checkpoint.num_services:
             return False
-        there = saved.num_workers if saved else self._workers
-        return self._main.strategy.on_resize != "refused" or place.num_workers == there
+        required_workers = checkpoint.num_workers if checkpoint else self._workers
+        return self._main.strategy.on_resize != "refused" or placement.num_workers == required_workers
 
-    def _pause(self, ended: Ended, saved: Saved | None, before: Placement) -> float:
-        """Seconds until those who are there train again, if enough are."""
+    def _downtime(self, outcome: GenerationResult, checkpoint: CheckpointMetadata | None, previous: Placement) -> float:
+        """Return the seconds until training resumes, assuming that enough nodes are present."""
         recovery = self._cluster.recovery
-        if ended.lost is not None:
+        if outcome.lost is not None:
             return self._scaled(recovery.detect + recovery.restart)
-        if self._main.on_lost_worker != "survives" or saved is None:
+        if self._main.on_lost_worker != "survives" or checkpoint is None:
             return self._scaled(recovery.restart)
-        return max((self._transfer(saved, worker) for worker in self._joining(before, saved)), default=0.0)
+        return max(
+            (self._state_transfer_time(checkpoint, worker) for worker in self._joining_workers(previous, checkpoint)),
+            default=0.0,
+        )
 
-    def _joining(self, before: Placement, saved: Saved) -> list[int]:
-        """Workers that are there when the others have saved, and were not before."""
-        _, away = self._ready(saved.moment, saved)
-        there = {before.seats[rank] for rank in saved.ranks if rank < before.num_workers}
-        return sorted(set(self._place(away).seats) - there)
+    def _joining_workers(self, previous: Placement, checkpoint: CheckpointMetadata) -> list[int]:
+        """Return the workers that join when training resumes from `checkpoint`."""
+        _, absent_nodes = self._next_runnable_time(checkpoint.moment, checkpoint)
+        present = {previous.original_ranks[rank] for rank in checkpoint.ranks if rank < previous.num_workers}
+        return sorted(set(self._placement_without(absent_nodes).original_ranks) - present)
 
-    def _transfer(self, saved: Saved, worker: int) -> float:
-        """Seconds in which a worker that joins gets the state of a peer over the wire."""
-        size = sum(path.stat().st_size for path in saved.folder_of(0).iterdir())
+    def _state_transfer_time(self, checkpoint: CheckpointMetadata, worker: int) -> float:
+        """Return the seconds a joining worker takes to receive a peer's state."""
+        size = sum(path.stat().st_size for path in checkpoint.state_folder(0).iterdir())
         peer = next(other for other in range(self._workers) if other != worker)
-        return self._full.route(peer, worker).latency + size / self._full.rate(peer, worker)
+        return self._full_placement.route(peer, worker).latency + size / self._full_placement.bandwidth(peer, worker)
 
     def _scaled(self, seconds: float) -> float:
         return seconds / self._cluster.event_time_scale
 
-    # --- what is written down ---------------------------------------------------------------------------------------
+    # Run record
 
-    def _keep(
-        self, ended: Ended, place: Placement, begins: float, before: Saved | None, saved: Saved | None, time: float
+    def _record_generation(
+        self,
+        outcome: GenerationResult,
+        placement: Placement,
+        start_time: float,
+        previous: CheckpointMetadata | None,
+        checkpoint: CheckpointMetadata | None,
+        time: float,
     ) -> None:
-        """What counts of a generation that was interrupted."""
-        until = max(begins, saved.moment if saved else 0.0)
-        steps = (before.step if before else 0, saved.step if saved else 0)
-        one = Generation(record=ended.record, workers=place.seats, since=begins, until=until, ended=time, steps=steps)
-        self._generations.append(one)
+        """Record the checkpointed part of an interrupted generation."""
+        until = max(start_time, checkpoint.moment if checkpoint else 0.0)
+        steps = (previous.step if previous else 0, checkpoint.step if checkpoint else 0)
+        generation = Generation(
+            record=outcome.record,
+            workers=placement.original_ranks,
+            since=start_time,
+            until=until,
+            ended=time,
+            steps=steps,
+        )
+        self._generations.append(generation)
 
-    def _whole(self, record: RunRecord, place: Placement, begins: float, saved: Saved | None) -> RunRecord:
+    def _merge_records(
+        self, record: RunRecord, placement: Placement, start_time: float, checkpoint: CheckpointMetadata | None
+    ) -> RunRecord:
         if self._generations:
-            last = Generation(record=record, workers=place.seats, since=begins, steps=(saved.step if saved else 0, inf))
-            record = joined_generations([*self._generations, last], self._workers)
+            last = Generation(
+                record=record,
+                workers=placement.original_ranks,
+                since=start_time,
+                steps=(checkpoint.step if checkpoint else 0, inf),
+            )
+            record = merge_generations([*self._generations, last], self._workers)
         end = max(log.end for log in record.logs)
-        return replace(record, restarts=self._restarts, incidents=incidents(self._timetable, self._full, end))
+        return replace(
+            record, restarts=self._restarts, incidents=list_incidents(self._fault_schedule, self._full_placement, end)
+        )
 
-    def _why(self, ended: Ended, since: float, until: float) -> str:
-        """Who went and who came, in words."""
-        if ended.lost is not None:
-            return _told(self._cluster, ended.lost)
-        changes = itertools.takewhile(lambda change: change.time <= until, self._timetable.changes())
-        found = [change for change in changes if change.time > since and change.node in self._nodes]
-        return ", ".join(_told(self._cluster, change) for change in found if change.how != "dies")
+    def _restart_reason(self, outcome: GenerationResult, since: float, until: float) -> str:
+        """Describe the membership changes that ended a generation."""
+        if outcome.lost is not None:
+            return _describe_change(self._cluster, outcome.lost)
+        changes = itertools.takewhile(lambda change: change.time <= until, self._fault_schedule.membership_changes())
+        relevant = [change for change in changes if change.time > since and change.node in self._nodes]
+        return ", ".join(_describe_change(self._cluster, change) for change in relevant if change.kind != "dies")
 
 
-def _told(cluster: Cluster, change: Change) -> str:
-    word = {"dies": "died", "leaves": "left", "joins": "joined"}[change.how]
-    return f"{cluster.node_name(change.node)} {word}"
+def _describe_change(cluster: Cluster, change: MembershipChange) -> str:
+    verb = {"dies": "died", "leaves": "left", "joins": "joined"}[change.kind]
+    return f"{cluster.node_name(change.node)} {verb}"

@@ -1,20 +1,20 @@
-"""Model definitions, and the workloads that are made from them: traced when first asked for, once per process."""
+"""Model definitions and their workloads, which are traced on first use and cached per process."""
 
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from pathlib import Path
 
-from geartrain.common.errors import UnknownName
+from geartrain.common.errors import UnknownNameError
 from geartrain.models.hf import hf_workload
-from geartrain.models.hf_known import known_config
-from geartrain.models.settings import split
+from geartrain.models.hf_configs import known_config
+from geartrain.models.options import parse_workload_name
 from geartrain.models.trace_cache import cached_workload
-from geartrain.models.tracing.preset import Preset
-from geartrain.models.user_model import own_workload
+from geartrain.models.tracing.preset import ModelPreset
+from geartrain.models.user_model import user_workload
 from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, gpt3, inception, llama, resnet, t5, vgg
 from geartrain.perf.workload.spec import Workload
 
-PRESETS: Mapping[str, Preset] = {
+PRESETS: Mapping[str, ModelPreset] = {
     **alexnet.PRESETS,
     **vgg.PRESETS,
     **googlenet.PRESETS,
@@ -27,49 +27,51 @@ PRESETS: Mapping[str, Preset] = {
     **t5.PRESETS,
     **dlrm.PRESETS,
 }
-"""Name -> the model behind it. A new one stands in the `PRESETS` of its model's file."""
+"""All model presets by name. Register a new one in the `PRESETS` of its model's file."""
 
 WORKLOADS: Mapping[str, Callable[[], Workload]] = {
     name: partial(preset.workload, name) for name, preset in PRESETS.items()
 }
-"""Name -> what builds it."""
+"""Workload factories by preset name."""
 
 WORKLOAD_SOURCES: Mapping[str, str] = {name: preset.source for name, preset in PRESETS.items()}
-"""Name -> where the model comes from; told without building it."""
+"""The source of each preset's model, available without building it."""
 
-HF = "hf:"
-"""Before the name or the file of a Hugging Face configuration."""
+HF_PREFIX = "hf:"
+"""Prefix that marks the name or path of a Hugging Face configuration."""
 
 
 def get_workload(text: str) -> Workload:
-    """The workload that a text stands for, built once per process.
+    """Return the workload named by `text`, building it once per process.
 
     Args:
-        text: the name of a preset; "hf:ID" or "hf:path/config.json", see `geartrain.models.hf`; or
-            "path/to/file.py:function", see `geartrain.models.user_model`. Each may be followed by settings,
-            ":dtype=bf16,checkpointing=blocks", see `geartrain.models.settings`.
+        text: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.models.hf`); or "path/to/file.py:function"
+            (see `geartrain.models.user_model`). Options may follow, as in ":dtype=bf16,activation_checkpoint=blocks"
+            (see `geartrain.models.options`).
 
-    Raises UnknownName for a name, setting or choice that is not known, TaskError for a model that cannot be traced.
+    Raises:
+        UnknownName: If the name, an option or its value is unknown.
+        TaskError: If the model cannot be traced.
     """
-    return _workload(text, _changed(split(text)[0]))
+    return _build_workload(text, _source_mtime(parse_workload_name(text)[0]))
 
 
-def _changed(name: str) -> int:
-    """When the file that a text names was changed last; 0 where it names none."""
-    path = Path(name.removeprefix(HF) if name.startswith(HF) else name.rpartition(":")[0])
+def _source_mtime(name: str) -> int:
+    """Return the modification time in ns of the file in a workload name, or 0 if there is none."""
+    path = Path(name.removeprefix(HF_PREFIX) if name.startswith(HF_PREFIX) else name.rpartition(":")[0])
     return path.stat().st_mtime_ns if path.suffix in (".py", ".json") and path.is_file() else 0
 
 
 @cache
-def _workload(text: str, changed: int) -> Workload:
-    name, settings = split(text)
+def _build_workload(text: str, mtime: int) -> Workload:
+    name, options = parse_workload_name(text)
     if name in PRESETS:
-        return cached_workload(text, lambda: PRESETS[name].workload(text, settings))
-    if name.startswith(HF) and known_config(name.removeprefix(HF)):
-        return cached_workload(text, lambda: hf_workload(name.removeprefix(HF), settings, name=text))
-    if name.startswith(HF):
-        return hf_workload(name.removeprefix(HF), settings, name=text)
+        return cached_workload(text, lambda: PRESETS[name].workload(text, options))
+    if name.startswith(HF_PREFIX) and known_config(name.removeprefix(HF_PREFIX)):
+        return cached_workload(text, lambda: hf_workload(name.removeprefix(HF_PREFIX), options, name=text))
+    if name.startswith(HF_PREFIX):
+        return hf_workload(name.removeprefix(HF_PREFIX), options, name=text)
     path, _, function = name.rpartition(":")
     if path.endswith(".py"):
-        return own_workload(Path(path), function, settings, name=text)
-    raise UnknownName("workload", name, [*WORKLOADS, "hf:ID", "path/file.py:function"])
+        return user_workload(Path(path), function, options, name=text)
+    raise UnknownNameError("workload", name, [*WORKLOADS, "hf:ID", "path/file.py:function"])

@@ -1,4 +1,4 @@
-"""Workloads of any model that `transformers` can build from a configuration: on the meta device, without weights."""
+"""Workloads of any model that `transformers` can build, traced on the meta device without weights."""
 
 from __future__ import annotations
 
@@ -8,32 +8,34 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.errors import ConfigurationError, TaskError, UnknownName
-from geartrain.models.hf_known import KNOWN
-from geartrain.models.settings import Settings, of_their_kind
-from geartrain.models.tracing.model import Model, adamw, traced
-from geartrain.models.tracing.preset import class_loss
-from geartrain.perf.capture.trace_errors import explained
+from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
+from geartrain.models.hf_configs import KNOWN_CONFIGS
+from geartrain.models.options import WorkloadOptions, resolve_model_options
+from geartrain.models.tracing.model import Model, adamw, trace_model
+from geartrain.models.tracing.preset import classification_loss
+from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Workload
 
-LENGTH = 512
-"""Tokens of a text, unless `length` says otherwise."""
+DEFAULT_SEQ_LEN = 512
+"""The sequence length used unless the `seq_len` option is given."""
 
 
-def auto_workload(hub_name: str, settings: Settings, *, name: str) -> Workload:
-    """The workload of a model from a configuration in the cache of `transformers`, or in a file; asks no network.
+def auto_workload(hub_name: str, options: WorkloadOptions, *, name: str) -> Workload:
+    """Return the workload of a configuration in the `transformers` cache or a file, offline.
 
-    A causal or a sequence-to-sequence language model where the configuration says so, else the bare model.
+    The model is a causal or sequence-to-sequence LM if the configuration says so, and the base model otherwise.
 
     Args:
-        hub_name: on the hub, or the path of a `config.json`.
-        settings: behind the name; its own one is `length`, for models that take text.
-        name: of the workload.
+        hub_name: Name on the Hugging Face Hub, or the path of a `config.json`.
+        options: Workload options. Text models also accept `seq_len`.
+        name: Workload name.
 
-    Raises ConfigurationError without `transformers`, UnknownName where it has no such configuration;
-    TaskError where it cannot be built.
+    Raises:
+        ConfigurationError: If `transformers` is not installed.
+        UnknownName: If the configuration is not found.
+        TaskError: If the model cannot be built.
     """
-    transformers = _transformers(hub_name)
+    transformers = _import_transformers(hub_name)
     try:
         config = transformers.AutoConfig.from_pretrained(hub_name, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError) as error:
@@ -42,39 +44,44 @@ def auto_workload(hub_name: str, settings: Settings, *, name: str) -> Workload:
                 f"the configuration of {hub_name} names Python code of its own, which is not run.\n"
                 "  write a function that makes the model, and give path/file.py:function"
             ) from error
-        raise UnknownName("cached configuration of transformers", hub_name, KNOWN) from error
-    with explained(name), torch.device("meta"):
-        module = _kind(transformers, config).from_config(config, trust_remote_code=False)
-    length = of_their_kind(name, settings.own, {"seq_len": LENGTH})["seq_len"]
-    model = Model(module=_Output(module), inputs=[_input(module, config, length)], loss=class_loss, optimizer=adamw)
-    return traced(
-        model, settings, name=name, source=f"config.json of {hub_name}, transformers {transformers.__version__}"
+        raise UnknownNameError("cached configuration of transformers", hub_name, KNOWN_CONFIGS) from error
+    with explain_trace_errors(name), torch.device("meta"):
+        module = _auto_model_class(transformers, config).from_config(config, trust_remote_code=False)
+    seq_len = resolve_model_options(name, options.model_options, {"seq_len": DEFAULT_SEQ_LEN})["seq_len"]
+    model = Model(
+        module=_TensorOutputWrapper(module),
+        inputs=[_example_input(module, config, seq_len)],
+        loss=classification_loss,
+        optimizer=adamw,
+    )
+    return trace_model(
+        model, options, name=name, source=f"config.json of {hub_name}, transformers {transformers.__version__}"
     )
 
 
-def _transformers(hub_name: str) -> Any:
+def _import_transformers(hub_name: str) -> Any:
     try:
         return importlib.import_module("transformers")
     except ImportError as error:
-        known = ", ".join(KNOWN)
+        known = ", ".join(KNOWN_CONFIGS)
         raise ConfigurationError(
             f"hf:{hub_name} needs the package transformers, which is not installed\n"
             f"  install it (pip install geartrain[transformers]), or give one that is known without it: {known}"
         ) from error
 
 
-def _kind(transformers: Any, config: Any) -> Any:
+def _auto_model_class(transformers: Any, config: Any) -> Any:
     if config.is_encoder_decoder:
         return transformers.AutoModelForSeq2SeqLM
     causal = any(name.endswith("ForCausalLM") or name.endswith("LMHeadModel") for name in config.architectures or ())
     return transformers.AutoModelForCausalLM if causal else transformers.AutoModel
 
 
-def _input(module: Any, config: Any, length: int) -> Tensor:
-    """What a sample is: a text or a picture."""
+def _example_input(module: Any, config: Any, seq_len: int) -> Tensor:
+    """Return one sample of token ids or pixel values, whichever the model takes."""
     match module.main_input_name:
         case "input_ids":
-            return torch.empty(1, length, dtype=torch.long)
+            return torch.empty(1, seq_len, dtype=torch.long)
         case "pixel_values":
             return torch.empty(1, config.num_channels, config.image_size, config.image_size)
     raise TaskError(
@@ -83,16 +90,16 @@ def _input(module: Any, config: Any, length: int) -> Tensor:
     )
 
 
-class _Output(nn.Module):
-    """A model of `transformers` on its main input; returns scores, else its last hidden state."""
+class _TensorOutputWrapper(nn.Module):
+    """Calls a `transformers` model on its main input and returns its logits or last hidden state."""
 
     def __init__(self, module: Any) -> None:
         super().__init__()
         self.model = module
 
-    def forward(self, given: Tensor) -> Tensor:
-        more = {"decoder_input_ids": given} if self.model.config.is_encoder_decoder else {}
-        output = self.model(**{self.model.main_input_name: given}, **more)
+    def forward(self, inputs: Tensor) -> Tensor:
+        extra_inputs = {"decoder_input_ids": inputs} if self.model.config.is_encoder_decoder else {}
+        output = self.model(**{self.model.main_input_name: inputs}, **extra_inputs)
         logits = getattr(output, "logits", None)
-        found: Tensor = output.last_hidden_state if logits is None else logits
-        return found
+        result: Tensor = output.last_hidden_state if logits is None else logits
+        return result

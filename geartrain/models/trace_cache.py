@@ -1,8 +1,8 @@
-"""Traces kept between processes: tracing a large model takes seconds, and reading what came of it a fraction of one.
+"""On-disk cache of traced workloads, since tracing a large model takes seconds.
 
-They lie in the user's cache folder ($XDG_CACHE_HOME or ~/.cache, geartrain/traces), named after what decides them: the
-text, the sources of this package that trace and define models, and the versions of torch and Python. Whatever cannot be
-read or written is traced as if it had never been kept. The folder may be deleted at any time.
+Entries are stored in geartrain/traces under $XDG_CACHE_HOME or ~/.cache. They are keyed by the workload name, the
+relevant sources of this package, and the PyTorch and Python versions. Read and write errors act as cache misses. The
+folder may be deleted at any time.
 """
 
 from __future__ import annotations
@@ -21,36 +21,36 @@ from pathlib import Path
 import torch
 
 from geartrain.common.errors import OutputError
-from geartrain.common.write import write_together
-from geartrain.perf.workload.plain import as_plain, from_plain
+from geartrain.common.write import write_files_atomically
+from geartrain.perf.workload.serialization import as_plain, from_plain
 from geartrain.perf.workload.spec import Workload
 
-WORTH = 0.5
-"""Seconds of tracing from which a trace is kept, unless it is said otherwise."""
+MIN_TRACE_SECONDS = 0.5
+"""By default, only traces that take at least this many seconds are cached."""
 
-_FORGOTTEN = 30 * 24 * 3600.0
-"""Seconds after which a trace that nobody has asked for is deleted."""
+_MAX_AGE_SECONDS = 30 * 24 * 3600.0
+"""Seconds after which an unused cache entry is deleted."""
 
-_DECIDE = ("common", "perf", "training", "models")
-"""The parts of the package that decide what a trace is."""
+_HASHED_SUBPACKAGES = ("common", "perf", "training", "models")
+"""Subpackages whose source code can affect a trace."""
 
 
-def cached_workload(text: str, trace: Callable[[], Workload], worth: float | None = None) -> Workload:
-    """The workload that a text stands for, read if it was kept, else traced and kept if that took `worth` seconds."""
-    path = _folder() / f"{_digest(text, _sources())}.json"
-    found = _read(path)
-    if found is not None:
-        return found
+def cached_workload(text: str, trace: Callable[[], Workload], min_seconds: float | None = None) -> Workload:
+    """Return the workload cached under `text`, or trace it and cache it if that takes `min_seconds`."""
+    path = _cache_dir() / f"{_digest(text, _source_digest())}.json"
+    workload = _read(path)
+    if workload is not None:
+        return workload
     begin = time.perf_counter()
-    found = trace()
-    if time.perf_counter() - begin >= (WORTH if worth is None else worth):
-        _write(path, found)
-    return found
+    workload = trace()
+    if time.perf_counter() - begin >= (MIN_TRACE_SECONDS if min_seconds is None else min_seconds):
+        _write(path, workload)
+    return workload
 
 
-def _folder() -> Path:
-    given = os.environ.get("XDG_CACHE_HOME")
-    return (Path(given) if given else Path.home() / ".cache") / "geartrain" / "traces"
+def _cache_dir() -> Path:
+    cache_home = os.environ.get("XDG_CACHE_HOME")
+    return (Path(cache_home) if cache_home else Path.home() / ".cache") / "geartrain" / "traces"
 
 
 def _digest(*texts: str) -> str:
@@ -58,10 +58,10 @@ def _digest(*texts: str) -> str:
 
 
 @cache
-def _sources() -> str:
-    """A digest of the sources that decide, and of the versions."""
+def _source_digest() -> str:
+    """Return a digest of the sources that affect tracing and of the PyTorch and Python versions."""
     package = Path(str(resources.files("geartrain")))
-    files = sorted(path for part in _DECIDE for path in (package / part).rglob("*.py"))
+    files = sorted(path for subpackage in _HASHED_SUBPACKAGES for path in (package / subpackage).rglob("*.py"))
     content = hashlib.blake2b(digest_size=16)
     for path in files:
         content.update(path.read_bytes())
@@ -70,17 +70,17 @@ def _sources() -> str:
 
 def _read(path: Path) -> Workload | None:
     try:
-        found = from_plain(Workload, json.loads(path.read_text(encoding="utf-8")))
+        workload = from_plain(Workload, json.loads(path.read_text(encoding="utf-8")))
         path.touch()
     except (OSError, ValueError, TypeError):
         return None
-    return found
+    return workload
 
 
 def _write(path: Path, workload: Workload) -> None:
     with contextlib.suppress(OSError, OutputError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_together({path: json.dumps(as_plain(workload), separators=(",", ":")).encode()})
+        write_files_atomically({path: json.dumps(as_plain(workload), separators=(",", ":")).encode()})
         for old in path.parent.glob("*.json"):
-            if time.time() - old.stat().st_mtime > _FORGOTTEN:
+            if time.time() - old.stat().st_mtime > _MAX_AGE_SECONDS:
                 old.unlink(missing_ok=True)

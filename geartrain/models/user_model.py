@@ -1,4 +1,4 @@
-"""Workloads of a user's own: `path/to/file.py:function`, whose function returns a `Model`."""
+"""User-defined workloads: `path/to/file.py:function`, where the function returns a `Model`."""
 
 from __future__ import annotations
 
@@ -10,67 +10,70 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
-from geartrain.common.usercode.loader import own_function
-from geartrain.models.settings import Settings
+from geartrain.common.usercode.loader import load_user_function
+from geartrain.models.options import WorkloadOptions
 from geartrain.models.tracing.model import Model as Model
-from geartrain.models.tracing.model import traced
-from geartrain.perf.capture.trace_errors import explained
+from geartrain.models.tracing.model import trace_model
+from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Workload
 
-_WANTED = "a geartrain.Model(module=..., inputs=[...], loss=...), or a module with its inputs as `example_input_array`"
+_EXPECTED_MODEL = (
+    "a geartrain.Model(module=..., inputs=[...], loss=...), or a module with its inputs as `example_input_array`"
+)
 
 
-def own_workload(path: Path, function: str, settings: Settings | None = None, *, name: str = "") -> Workload:
-    """The workload of the model that a function of a file makes.
+def user_workload(path: Path, function: str, options: WorkloadOptions | None = None, *, name: str = "") -> Workload:
+    """Return the workload of the model created by a function in a Python file.
+
+    The function runs on the meta device. If it needs tensor values, it is called again with real tensors.
 
     Args:
-        path: of the file, which is run once as long as it stays the same.
-        function: is called with the settings that are not common to all workloads, by name. It returns a `Model`, or a
-            module that has its inputs as `example_input_array`; then the loss is the mean of all that it returns.
-        settings: behind the name.
-        name: of the workload, if it is to be another than "path:function".
+        path: Python file. It is executed once unless it changes.
+        function: Name of the function, which receives the model-specific options as keywords. It returns a `Model`, or
+            a module with an `example_input_array`, whose loss is then the mean of its outputs.
+        options: Workload options.
+        name: Workload name. Defaults to "path:function".
 
-    Tensors that the function makes have shapes only; where it needs their values, it is called once more with real
-    ones.
-
-    Raises TaskError where the file, what it returns or the model cannot be used; it names the line of a model that
-    takes values out of tensors. UnknownName where the file has no such function.
+    Raises:
+        TaskError: If the file, its return value or the model is unusable. If the model reads tensor values, the message
+            names the line.
+        UnknownName: If the file has no such function.
     """
-    settings, what = settings or Settings(), f"{path}:{function}"
-    make = own_function(path, function, "model", TaskError)
-    model = as_model(_made(make, settings, what), what)
-    return traced(model, settings, name=name or what, source=str(path))
+    options, reference = options or WorkloadOptions(), f"{path}:{function}"
+    factory = load_user_function(path, function, "model", TaskError)
+    model = as_model(_call_factory(factory, options, reference), reference)
+    return trace_model(model, options, name=name or reference, source=str(path))
 
 
-def _made(make: Callable[..., Any], settings: Settings, name: str) -> Any:
+def _call_factory(factory: Callable[..., Any], options: WorkloadOptions, name: str) -> Any:
     try:
         with torch.device("meta"):
-            return make(**settings.own)
-    except (RuntimeError, NotImplementedError):  # its constructors look at numbers
-        with explained(name):
-            return make(**settings.own)
+            return factory(**options.model_options)
+    except (RuntimeError, NotImplementedError):  # its constructors read tensor values
+        with explain_trace_errors(name):
+            return factory(**options.model_options)
     except TypeError as error:
-        given = ", ".join(f"{key}={value!r}" for key, value in settings.own.items()) or "no arguments"
-        raise TaskError(f"{name} cannot be called with {given}: {error}") from error
+        arguments = ", ".join(f"{key}={value!r}" for key, value in options.model_options.items()) or "no arguments"
+        raise TaskError(f"{name} cannot be called with {arguments}: {error}") from error
 
 
 def as_model(value: Any, name: str) -> Model:
-    """A model, or a module that has its inputs as `example_input_array`, as a model; TaskError for anything else."""
+    """Convert a `Model` or a module with `example_input_array` to a `Model`, or raise `TaskError`."""
     if isinstance(value, Model):
         return value
     inputs = getattr(value, "example_input_array", None)
     if not isinstance(value, nn.Module) or inputs is None:
-        raise TaskError(f"{name} gives {type(value).__name__}; a model is {_WANTED}")
-    return Model(module=value, inputs=[inputs] if isinstance(inputs, Tensor) else list(inputs), loss=_mean)
+        raise TaskError(f"{name} gives {type(value).__name__}; a model is {_EXPECTED_MODEL}")
+    return Model(module=value, inputs=[inputs] if isinstance(inputs, Tensor) else list(inputs), loss=_mean_loss)
 
 
-def _mean(output: Any) -> Tensor:
-    """The mean of all floating-point numbers that a model returns."""
-    return sum((tensor.mean() for tensor in _tensors(output)), torch.zeros((), device="meta"))
+def _mean_loss(output: Any) -> Tensor:
+    """Return the sum of the means of all floating-point outputs."""
+    return sum((tensor.mean() for tensor in _float_tensors(output)), torch.zeros((), device="meta"))
 
 
-def _tensors(value: Any) -> Sequence[Tensor]:
+def _float_tensors(value: Any) -> Sequence[Tensor]:
     if isinstance(value, Tensor):
         return [value] if value.is_floating_point() else []
     items = value.values() if hasattr(value, "values") else value if isinstance(value, list | tuple) else ()
-    return [tensor for item in items for tensor in _tensors(item)]
+    return [tensor for item in items for tensor in _float_tensors(item)]

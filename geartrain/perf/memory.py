@@ -1,11 +1,11 @@
-"""What a worker's memory holds when it holds most: the closed form that all strategies share.
+"""The analytical model of peak memory that all strategies share.
 
-    always      parameters + buffers of the modules + optimizer's state + what the strategy keeps
-    forward     activations, up to the fullest moment               gradients as a whole, where they are kept
-    backward    what is left of them, what is being made            likewise; and those made so far, unless they move
-    afterwards  gradients + temporaries of the exchange or the update
+    always      parameters + module buffers + optimizer state + the strategy's own state
+    forward     peak activations + preallocated gradient buffers, if any
+    backward    remaining activations + temporaries + those buffers + finished gradients not yet moved into them
+    afterwards  gradients + temporaries of communication or the optimizer step
 
-The peak is the fullest of the last three.
+The peak is the maximum over the last three phases.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from geartrain.perf.workload.spec import MemoryShape, Peak, Workload
+from geartrain.perf.workload.spec import PeakMemory, StepMemory, Workload
 
-Gradients = Literal["fresh", "kept", "moved"]
-"""How gradients are held.
+GradientStorage = Literal["fresh", "kept", "moved"]
+"""The way a strategy stores gradients.
 
-"fresh": made anew in every step and given back before the next; "kept": in tensors of their own, into which each moves
-as soon as it is made; "moved": in tensors of their own, into which all move when backward has ended.
+"fresh": allocated in each step and freed before the next. "kept": moved into persistent buffers as each becomes ready.
+"moved": moved into persistent buffers after backward.
 """
 
 
@@ -28,82 +28,104 @@ def worker_memory(
     samples: float,
     *,
     optimizer: float = 1.0,
-    gradients: Gradients = "kept",
+    gradients: GradientStorage = "kept",
     update: float = 1.0,
-    beside: int = 0,
-    afterwards: int = 0,
-    **more: int,
+    backward_temporaries: int = 0,
+    post_backward_temporaries: int = 0,
+    **extra: int,
 ) -> dict[str, int]:
-    """Bytes by kind on a worker at the fullest moment of a step; their sum is the peak.
+    """Return a worker's memory at the peak of a step, in bytes per category.
+
+    "activations" covers everything that forward and backward hold at the peak: the batch, operator temporaries and, for
+    "fresh" or "moved" storage, finished gradients. "temporaries" belong to communication or the optimizer step. Without
+    a memory trace, activations are estimated as the sum of saved tensors.
 
     Args:
-        samples: of the worker.
-        optimizer: its part of the optimizer's state.
-        gradients: how they are held.
-        update: the part of what it updates that it updates at a time.
-        beside: temporaries that may be there at any time in backward.
-        afterwards: temporaries when backward has ended, before the update.
-        more: what the strategy keeps beside, by kind; what is zero is left out.
-
-    Kinds: "activations" is all that forward and backward hold at that moment, with the batch, with what operations
-    work on, and with the gradients made so far where they are "fresh" or "moved"; "temporaries" are those of the update
-    or of the exchange. A workload that was not watched has the sum of its saved activations instead, an estimate.
+        samples: Local batch size.
+        optimizer: Fraction of the optimizer state on this worker.
+        gradients: Gradient storage mode.
+        update: Fraction of the worker's parameters that is updated at a time.
+        backward_temporaries: Bytes of temporaries that may be live at any time during backward.
+        post_backward_temporaries: Bytes of temporaries between backward and the optimizer step.
+        extra: The strategy's own state in bytes per category. Zeros are omitted.
     """
     size, state = workload.gradient_bytes, workload.gradient_bytes * workload.optimizer_state * optimizer
-    kept = {"parameters": size, "gradients": size, "optimizer": round(state)}
-    shape = workload.memory
-    if shape is None:
+    resident = {"parameters": size, "gradients": size, "optimizer": round(state)}
+    step_memory = workload.memory
+    if step_memory is None:
         activations = round(samples * sum(layer.activation for layer in workload.layers))
-        return {**kept, "activations": activations, **_some(temporaries=max(beside, afterwards), **more)}
-    updating = round(shape.update * optimizer * update) if optimizer else 0
-    moment = _fullest(_moments(shape, samples, size, gradients, beside, max(beside, afterwards, updating)))
-    return {**kept, **moment, **_some(buffers=shape.buffers, **more)}
+        return {
+            **resident,
+            "activations": activations,
+            **_nonzero(temporaries=max(backward_temporaries, post_backward_temporaries), **extra),
+        }
+    update_bytes = round(step_memory.update * optimizer * update) if optimizer else 0
+    peak = _largest_breakdown(
+        _phase_breakdowns(
+            step_memory,
+            samples,
+            size,
+            gradients,
+            backward_temporaries,
+            max(backward_temporaries, post_backward_temporaries, update_bytes),
+        )
+    )
+    return {**resident, **peak, **_nonzero(buffers=step_memory.buffers, **extra)}
 
 
-def server_memory(workload: Workload, shard: int, *, gradients: int, state: int, **more: int) -> dict[str, int]:
-    """Bytes by kind on a rank that keeps a part of the model, or all of it, and updates it.
+def server_memory(workload: Workload, shard: int, *, gradients: int, state: int, **extra: int) -> dict[str, int]:
+    """Return the peak memory of a parameter server, in bytes per category.
+
+    A server builds the full model and a flat copy before taking its shard. For a small shard, that is the peak.
 
     Args:
-        shard: bytes of its part.
-        gradients: bytes of those that it keeps.
-        state: bytes of its optimizer's state.
-        more: what it keeps beside, by kind.
-
-    It makes the whole model and a flat copy before it takes its part: with a small part, that is its fullest moment.
+        shard: Bytes of its parameter shard.
+        gradients: Bytes of gradients that it stores.
+        state: Bytes of optimizer state.
+        extra: Other state in bytes per category.
     """
-    size, shape = workload.gradient_bytes, workload.memory
-    updating = round(shape.update * shard / size) if shape is not None and state else 0
-    serving = {"parameters": shard, "gradients": gradients, "optimizer": state, **_some(temporaries=updating, **more)}
-    return _fullest([serving, {"parameters": 2 * size}])
+    size, step_memory = workload.gradient_bytes, workload.memory
+    update_bytes = round(step_memory.update * shard / size) if step_memory is not None and state else 0
+    serving = {
+        "parameters": shard,
+        "gradients": gradients,
+        "optimizer": state,
+        **_nonzero(temporaries=update_bytes, **extra),
+    }
+    return _largest_breakdown([serving, {"parameters": 2 * size}])
 
 
-def _moments(
-    shape: MemoryShape, samples: float, size: int, gradients: Gradients, beside: int, end: int
+def _phase_breakdowns(
+    step_memory: StepMemory, samples: float, size: int, gradients: GradientStorage, backward_temporaries: int, end: int
 ) -> list[dict[str, int]]:
-    """Forward, backward and the end of a step."""
-    whole = 0 if gradients == "fresh" else size
-    backward = shape.backward_kept if gradients == "kept" else shape.backward_fresh
+    """Return the memory breakdowns of forward, backward and the end of a step."""
+    resident_gradients = 0 if gradients == "fresh" else size
+    backward = step_memory.backward_kept if gradients == "kept" else step_memory.backward_fresh
     return [
-        {"gradients": whole, "activations": round(highest(shape.forward, samples))},
-        {"gradients": whole, "activations": round(highest(backward, samples)), **_some(temporaries=beside)},
-        {"gradients": size, "activations": 0, **_some(temporaries=end)},
+        {"gradients": resident_gradients, "activations": round(peak_bytes_at(step_memory.forward, samples))},
+        {
+            "gradients": resident_gradients,
+            "activations": round(peak_bytes_at(backward, samples)),
+            **_nonzero(temporaries=backward_temporaries),
+        },
+        {"gradients": size, "activations": 0, **_nonzero(temporaries=end)},
     ]
 
 
-def _fullest(moments: list[dict[str, int]]) -> dict[str, int]:
-    return max(moments, key=total)
+def _largest_breakdown(breakdowns: list[dict[str, int]]) -> dict[str, int]:
+    return max(breakdowns, key=total_bytes)
 
 
-def _some(**kinds: int) -> dict[str, int]:
-    """The kinds of which there is something."""
+def _nonzero(**kinds: int) -> dict[str, int]:
+    """Return the memory categories with a nonzero size."""
     return {kind: nbytes for kind, nbytes in kinds.items() if nbytes}
 
 
-def total(kinds: Mapping[str, int]) -> int:
-    """Bytes of all kinds."""
+def total_bytes(kinds: Mapping[str, int]) -> int:
+    """Return the total bytes over all memory categories."""
     return sum(kinds.values())
 
 
-def highest(peak: Peak, samples: float) -> float:
-    """Bytes at the fullest moment."""
+def peak_bytes_at(peak: PeakMemory, samples: float) -> float:
+    """Return the peak memory in bytes at batch size `samples`."""
     return max((fixed + samples * per_sample for fixed, per_sample in peak), default=0.0)

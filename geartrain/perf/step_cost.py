@@ -1,6 +1,6 @@
-"""What a strategy costs per training step: time by kind, bytes and messages, memory.
+"""The cost of one training step under a strategy: time, traffic and memory.
 
-A `Cost` is a closed form that has been evaluated: plain numbers in SI units.
+A `Cost` is the result of an analytical model, as plain numbers in SI units.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, kw_only=True)
 class Traffic:
-    """What one rank puts on the wire in one step, payload only; a mean where steps differ.
+    """The payload that one rank sends per step, averaged if steps differ.
 
     Attributes:
         nbytes: bytes sent.
@@ -24,27 +24,27 @@ class Traffic:
     def __add__(self, other: Traffic) -> Traffic:
         return Traffic(nbytes=self.nbytes + other.nbytes, messages=self.messages + other.messages)
 
-    def per(self, steps: int) -> Traffic:
-        """The mean of traffic that comes once in so many steps."""
+    def amortized(self, steps: int) -> Traffic:
+        """Return the mean per step of traffic that is sent once every `steps` steps."""
         return self if steps == 1 else Traffic(nbytes=self.nbytes / steps, messages=self.messages / steps)
 
 
-def summed(parts: Iterable[Sequence[Traffic]], num_ranks: int) -> tuple[Traffic, ...]:
-    """What each of so many ranks sends in several exchanges; one that is there n times is taken n times at once."""
+def sum_traffic(exchanges: Iterable[Sequence[Traffic]], num_ranks: int) -> tuple[Traffic, ...]:
+    """Return each rank's total traffic over several exchanges. Repeated objects are added in one pass."""
     distinct: dict[int, tuple[Sequence[Traffic], int]] = {}
-    for part in parts:
-        _, before = distinct.get(id(part), (part, 0))
-        distinct[id(part)] = (part, before + 1)
+    for exchange in exchanges:
+        _, count = distinct.get(id(exchange), (exchange, 0))
+        distinct[id(exchange)] = (exchange, count + 1)
     sent = (Traffic(),) * num_ranks
-    for part, times in distinct.values():
-        sent = tuple(_plus(sent, part, times))
+    for exchange, times in distinct.values():
+        sent = tuple(_add_traffic(sent, exchange, times))
     return sent
 
 
-def _plus(sent: Sequence[Traffic], part: Sequence[Traffic], times: int) -> Iterator[Traffic]:
-    """Each sum is made once: of 100,000 ranks few differ."""
+def _add_traffic(sent: Sequence[Traffic], exchange: Sequence[Traffic], times: int) -> Iterator[Traffic]:
+    """Yield `sent + times * exchange` per rank. Sums are shared, as few of 100,000 ranks differ."""
     sums: dict[tuple[int, int], Traffic] = {}
-    for a, b in zip(sent, part, strict=True):
+    for a, b in zip(sent, exchange, strict=True):
         if (id(a), id(b)) not in sums:
             sums[id(a), id(b)] = Traffic(nbytes=a.nbytes + times * b.nbytes, messages=a.messages + times * b.messages)
         yield sums[id(a), id(b)]
@@ -52,20 +52,21 @@ def _plus(sent: Sequence[Traffic], part: Sequence[Traffic], times: int) -> Itera
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """The closed form of one training step, seen from the slowest worker; the mean over a cycle where steps differ.
+    """The analytical cost of one step on the slowest worker, averaged over a cycle if steps differ.
 
     Attributes:
-        compute: seconds in which the worker's device computes (forward, backward, update).
-        codec: seconds in which it encodes and decodes what is sent, beside that.
-        exposed_communication: seconds in which the worker stands still while bytes are in flight.
-        wait: seconds in which the worker stands still for another rank.
-        bubble: seconds in which it stands still because of the order of a pipeline.
-        hidden_communication: seconds of communication that run beside compute.
-        sent: traffic of each rank of the run, workers first, then services.
-        memory: bytes per kind ("parameters", "gradients", "optimizer", "buckets", ...) on the worker that needs most.
-        host: bytes per kind that this worker has in the memory of its host.
-        services: memory of each service likewise, in rank order; empty where it was not counted.
-        notes: what a reader must know, e.g. which reading of a paper's latency term is used.
+        compute: Seconds of forward, backward and optimizer step.
+        codec: Additional seconds spent encoding and decoding messages.
+        exposed_communication: Seconds stalled while data is in flight.
+        wait: Seconds stalled waiting for another rank.
+        bubble: Seconds stalled in pipeline bubbles.
+        hidden_communication: Seconds of communication overlapped with compute.
+        sent: Traffic of each rank, workers first and then services.
+        memory: Bytes per category ("parameters", "gradients", "optimizer", "buckets", ...) on the worker that needs the
+            most.
+        host: That worker's host memory in bytes per category.
+        services: Memory of each service in rank order; empty if not estimated.
+        notes: Caveats, such as the interpretation of a paper's latency term.
     """
 
     compute: float = 0.0
@@ -82,5 +83,5 @@ class Cost:
 
     @property
     def step_time(self) -> float:
-        """Seconds per step: what computes plus what is exposed."""
+        """Seconds per step: compute and codec time plus all stalls."""
         return self.compute + self.codec + self.exposed_communication + self.wait + self.bubble

@@ -1,6 +1,7 @@
-"""The table of methods. A new one adds one line here; all else follows from what its class says of itself.
+"""Registry of strategies, and parsers for strategy strings and TOML files.
 
-Other packages add methods by entry points, see `geartrain.common.plugins`.
+A built-in strategy needs one line in this module; everything else is read from its class. Other packages register
+strategies through entry points, see `geartrain.common.plugins`.
 """
 
 from __future__ import annotations
@@ -14,38 +15,45 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from geartrain.common.errors import StrategyError, UnknownName
-from geartrain.common.plugins import WithAddOns
-from geartrain.common.read import note, read_toml
-from geartrain.common.usercode.loader import own_class
+from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.common.plugins import PluginRegistry
+from geartrain.common.read import read_toml, record_input_file
+from geartrain.common.usercode.loader import load_user_class
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import written
-from geartrain.training.core.strategy_parse import build, split_list, split_settings
+from geartrain.training.core.strategy_format import format_options
+from geartrain.training.core.strategy_parse import build_strategy, split_name_and_options, split_strategy_list
 
-__all__ = ["PREDICTED", "TABLE", "Entry", "entry", "from_table", "parse", "parse_list"]
+__all__ = ["PREDICTION_ONLY", "STRATEGY_REGISTRY", "StrategyEntry", "load_entry", "from_table", "parse", "parse_list"]
 
 
 @dataclass(frozen=True)
-class Entry:
-    """A method in the table.
+class StrategyEntry:
+    """A registered strategy.
 
     Attributes:
-        kind: its class, with name and paper.
-        summary: one line for lists.
+        kind: The strategy class, which declares its name and paper.
+        summary: One-line description for listings.
     """
 
     kind: type[Strategy]
     summary: str
 
 
-def entry(module_name: str, summary: str) -> Entry:
-    """The method whose class stands in the module of its name."""
+def load_entry(module_name: str, summary: str) -> StrategyEntry:
+    """Import a submodule and return a registry entry for the strategy class that it defines."""
     module = import_module(f"{__name__}.{module_name}")
-    kinds = (one for one in vars(module).values() if isinstance(one, type) and issubclass(one, Strategy))
-    return Entry(next(kind for kind in kinds if kind.__module__ == module.__name__ and "name" in vars(kind)), summary)
+    classes = (member for member in vars(module).values() if isinstance(member, type) and issubclass(member, Strategy))
+    return StrategyEntry(
+        next(
+            strategy_class
+            for strategy_class in classes
+            if strategy_class.__module__ == module.__name__ and "name" in vars(strategy_class)
+        ),
+        summary,
+    )
 
 
-_METHODS = {
+_SUMMARIES = {
     "data_parallel.single": "one process, no communication",
     "data_parallel.synchronous": "data parallel (also: ddp): all-reduce of gradient buckets during backward",
     "model_parallel.fsdp": "fully sharded data parallel: parameters, gradients and optimizer state split over the workers",
@@ -87,41 +95,47 @@ _METHODS = {
     "model_parallel.spp": "pipeline parallel with replicated stages, planned for the cluster",
 }
 
-TABLE = WithAddOns(
-    {one.kind.name: one for one in itertools.starmap(entry, _METHODS.items())},
+STRATEGY_REGISTRY = PluginRegistry(
+    {member.kind.name: member for member in itertools.starmap(load_entry, _SUMMARIES.items())},
     "geartrain.strategies",
     Strategy,
-    lambda kind: Entry(kind, (kind.__doc__ or "").strip().partition("\n")[0].rstrip(".")),
+    lambda strategy_class: StrategyEntry(
+        strategy_class, (strategy_class.__doc__ or "").strip().partition("\n")[0].rstrip(".")
+    ),
 )
-"""Name -> method: the package's own, and those of other installed packages."""
+"""All runnable strategies by name, including those of installed plugins."""
 
-PREDICTED: Mapping[str, Entry] = {
-    "megatron": entry(
+PREDICTION_ONLY: Mapping[str, StrategyEntry] = {
+    "megatron": load_entry(
         "model_parallel.megatron", "a step of Megatron-LM: tensor, pipeline and data parallel; predicted, not run here"
     )
 }
-"""Programs of others, which `geartrain predict` and `sweep` know and nothing here runs."""
+"""External frameworks that `geartrain predict` and `sweep` can model but geartrain cannot run."""
 
 
 def __getattr__(name: str) -> Any:
-    """The class of a method, so that `from geartrain.strategies import DiLoCo` works."""
+    """Look up a strategy class, so that `from geartrain.strategies import DiLoCo` works."""
     if name == "DDP":
-        return _kind("ddp")
-    for entry in (*TABLE.own.values(), *PREDICTED.values()):
+        return _lookup_class("ddp")
+    for entry in (*STRATEGY_REGISTRY.builtin.values(), *PREDICTION_ONLY.values()):
         if entry.kind.__name__ == name:
             return entry.kind
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-_BESIDE = ("batch", "cluster", "ranks", "task", "workload")
-"""What the file of a plan says beside its strategy."""
+_PLAN_FILE_KEYS = ("batch", "cluster", "ranks", "task", "workload")
+"""Top-level keys that a plan file may have in addition to `[strategy]`."""
 
 
 def parse(text: str) -> Strategy:
-    """One strategy from `name:key=value,key=value`, or of the user's own: `path/to/file.py:ClassName:key=value,...`.
+    """Parse a strategy from `name:key=value,...` or `path/to/file.py:ClassName:key=value,...`.
 
-    In place of the name may stand a TOML file with the table that `from_table` reads, or with one called `strategy`, as
-    `geartrain plan` writes it; settings behind it replace those of the file.
+    The name may also be the path of a TOML file. The file holds the table that `from_table` reads, either at the top
+    level or under `[strategy]`, as `geartrain plan` writes it. Options after the path override those in the file.
+
+    Raises:
+        UnknownName: If the strategy or an option does not exist.
+        StrategyError: If a value or the file is invalid.
 
     Example:
         >>> parse("synchronous:overlap=false,bucket_size=none")
@@ -129,63 +143,68 @@ def parse(text: str) -> Strategy:
     """
     path, separator, rest = text.strip().partition(".py:")
     if separator:
-        return _own(Path(path + ".py"), rest)
-    name, settings = split_settings(text)
-    return _from_file(Path(name), settings) if name.endswith(".toml") else build(_kind(name), settings)
+        return _load_user_strategy(Path(path + ".py"), rest)
+    name, options = split_name_and_options(text)
+    return _from_file(Path(name), options) if name.endswith(".toml") else build_strategy(_lookup_class(name), options)
 
 
 def parse_list(text: str) -> list[Strategy]:
-    """Several strategies between commas; an item with `=` and no `:` before it belongs to the strategy on its left.
+    """Parse a comma-separated list of strategies.
+
+    A bare `key=value` item is an option of the strategy to its left.
 
     Example:
         >>> [str(strategy) for strategy in parse_list("single,peer_to_peer:kind=broadcast,sends=all_at_once")]
         ['single', 'peer_to_peer:kind=broadcast,sends=all_at_once']
     """
-    return [parse(item) for item in split_list(text)]
+    return [parse(item) for item in split_strategy_list(text)]
 
 
 def from_table(table: Mapping[str, Any]) -> Strategy:
-    """One strategy from a TOML table: `name = "synchronous"` and keys; sizes are text with a unit, None is "none"."""
-    settings = dict(table)
-    name = settings.pop("name", None)
+    """Build a strategy from a TOML table that holds its `name` and its options.
+
+    Sizes are strings with a unit, and None is written "none".
+    """
+    options = dict(table)
+    name = options.pop("name", None)
     if not isinstance(name, str):
         raise StrategyError(f'a strategy\'s table needs its name, like name = "synchronous"; it has {sorted(table)}')
-    return build(_kind(name), settings)
+    return build_strategy(_lookup_class(name), options)
 
 
-def _from_file(path: Path, settings: Mapping[str, str]) -> Strategy:
+def _from_file(path: Path, options: Mapping[str, str]) -> Strategy:
     table = read_toml(path, "strategy file", StrategyError)
-    note(path)
+    record_input_file(path)
     try:
         if isinstance(table.get("strategy"), dict):
-            for key in sorted(table.keys() - {"strategy", *_BESIDE}):
-                raise UnknownName("key beside a plan's [strategy]", key, _BESIDE)
+            for key in sorted(table.keys() - {"strategy", *_PLAN_FILE_KEYS}):
+                raise UnknownNameError("key beside a plan's [strategy]", key, _PLAN_FILE_KEYS)
             table = table["strategy"]
-        return from_table({**table, **settings})
-    except (StrategyError, UnknownName) as error:
+        return from_table({**table, **options})
+    except (StrategyError, UnknownNameError) as error:
         raise StrategyError(f"{path} describes no strategy: {error}") from error
 
 
-def _kind(name: str) -> type[Strategy]:
-    known = {**TABLE, **PREDICTED, "ddp": TABLE["synchronous"]}
+def _lookup_class(name: str) -> type[Strategy]:
+    known = {**STRATEGY_REGISTRY, **PREDICTION_ONLY, "ddp": STRATEGY_REGISTRY["synchronous"]}
     if name not in known:
-        raise UnknownName("strategy", name, known)
+        raise UnknownNameError("strategy", name, known)
     return known[name].kind
 
 
-def _own(path: Path, text: str) -> Strategy:
-    class_name, settings = split_settings(text)
-    kind = own_class(path, class_name, Strategy, "strategy", StrategyError)
-    if kind.name in (*TABLE, *PREDICTED, "ddp"):
+def _load_user_strategy(path: Path, text: str) -> Strategy:
+    class_name, options = split_name_and_options(text)
+    strategy_class = load_user_class(path, class_name, Strategy, "strategy", StrategyError)
+    if strategy_class.name in (*STRATEGY_REGISTRY, *PREDICTION_ONLY, "ddp"):
         raise StrategyError(
-            f"{class_name} of {str(path)!r} is called {kind.name!r}, as one of geartrain's own; rename it"
+            f"{class_name} of {str(path)!r} is called {strategy_class.name!r}, as one of geartrain's own; rename it"
         )
-    # Another process knows nothing of the file: there, unpickling a strategy takes it from the file again.
-    copyreg.pickle(kind, functools.partial(_again, f"{path.resolve()}:{class_name}"))
-    return build(kind, settings)
+    # Other processes have not imported the file, so unpickling must load the class from it again.
+    copyreg.pickle(strategy_class, functools.partial(_pickle_as_text, f"{path.resolve()}:{class_name}"))
+    return build_strategy(strategy_class, options)
 
 
-def _again(source: str, strategy: Strategy) -> tuple[Callable[[str], Strategy], tuple[str]]:
-    """How a strategy of the user's own is pickled: as the text that it stands for."""
-    settings = ",".join(f"{key}={value}" for key, value in written(strategy).items())
-    return parse, (f"{source}:{settings}" if settings else source,)
+def _pickle_as_text(source: str, strategy: Strategy) -> tuple[Callable[[str], Strategy], tuple[str]]:
+    """Reduce a user-defined strategy to its string form for pickling."""
+    options = ",".join(f"{key}={value}" for key, value in format_options(strategy).items())
+    return parse, (f"{source}:{options}" if options else source,)

@@ -1,1 +1,1 @@
-"""The contracts: `Context`, `Strategy`, `Worker`, `Service`, `Task`; and the loop that drives them."""
+"""The core interfaces (`Context`, `Strategy`, `Worker`, `Service`, `Task`) and the training loop."""

@@ -1,42 +1,51 @@
-"""What a training method is written with; what its closed form needs is in `geartrain.distributed.cost_terms`.
+"""Public API for writing strategies.
 
-A method is a `Strategy`: a frozen dataclass of settings, whose types (`Count`, `Share`, `Size`, ...) say what they may
-be. Its `attach` returns an `Attachment`, which says what happens at each point of a training step; for a method that
-exchanges gradients `exchanged` makes it, of a `BucketExchange`. A method with servers or a program of its own has a
-`bind`, which returns a `Worker` or a `Service`.
+A `Strategy` is a frozen dataclass of options whose type annotations define the valid values. Its `attach` method
+returns `StepHooks`, which run at fixed points of each training step. Strategies that synchronize gradients can build
+these from a `BucketExchange` with `bucketed_hooks`. Strategies that need servers or their own training step override
+`bind` and return a `Worker` or a `Service`.
+
+Building blocks for analytical cost models are in `geartrain.distributed.cost_terms`.
 """
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import Alone, Attachment, BucketExchange, GradientAttachment, Loop, exchanged
-from geartrain.training.core.options import Count, Momentum, Positive, Range, Ranks, Share, Size
+from geartrain.training.core.hooks import (
+    BucketExchange,
+    GradientSyncHooks,
+    NoOpHooks,
+    StepHooks,
+    TrainingLoop,
+    bucketed_hooks,
+)
+from geartrain.training.core.options import Count, Momentum, Positive, Proportion, Range, RankCount, Size
 from geartrain.training.core.stateful import Stateful
-from geartrain.training.core.strategy import Equivalence, Needs, Paper, Roles, Strategy
+from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Batch, Batches, Service, StepResult, Task, Worker
 
 __all__ = [
-    "Alone",
-    "Attachment",
+    "NoOpHooks",
+    "StepHooks",
     "Batch",
     "Batches",
     "BucketExchange",
     "Context",
     "Count",
     "Equivalence",
-    "GradientAttachment",
-    "Loop",
+    "GradientSyncHooks",
+    "TrainingLoop",
     "Momentum",
-    "Needs",
+    "Requirements",
     "Paper",
     "Positive",
     "Range",
-    "Ranks",
+    "RankCount",
     "Roles",
     "Service",
-    "ServicePlace",
-    "Share",
+    "ServicePlacement",
+    "Proportion",
     "Size",
     "Stateful",
     "StepResult",
@@ -45,5 +54,5 @@ __all__ = [
     "Task",
     "TaskWorker",
     "Worker",
-    "exchanged",
+    "bucketed_hooks",
 ]

@@ -1,16 +1,13 @@
-"""When a run has learned enough: a loss or a quality that it shall reach, and the step after which all workers stop.
+"""Stops all workers after the same step once a target loss or metric is reached.
 
-    global loss of step k  = sum_i samples_i * loss_i / sum_i samples_i           over the workers
-    loss target            : the mean of the last 10 global losses (of all, while there are fewer) is at most the target
-    metric target          : the main metric, of worker 0's model after every n-th step, is at least the target, or at
-                             most where less is better
-    reached                = when all workers had ended the step whose loss, or worker 0 the one whose metric, did it
-    time to target         = reached - begin of the first step; of two targets the later one counts
+The global loss of a step is `sum_i samples_i * loss_i / sum_i samples_i` over the workers. The loss target is reached
+when all workers finish a step that brings the mean of the last 10 global losses (or of all, if fewer) down to the
+target. The metric target is reached when worker 0 finishes a step after which its periodic evaluation meets the target.
+Time to target is measured from the start of the first step; with two targets, the later one counts.
 
-Workers tell their losses in a ledger beside the run and never wait for one another there. All find the target reached
-at the same entry of the ledger, and all stop after the step that follows the furthest one told until then: a run takes
-one step more than it needed, or some more where workers are steps apart. In the same way they stop together when
-machines go or come, to go on with another number of workers.
+Workers post their losses to a control log without waiting for each other. All see the target reached at the same log
+entry, and stop one step after the highest step posted by then. A run therefore takes one extra step, or more if workers
+drift apart. The same mechanism stops the workers when nodes join or leave.
 """
 
 from __future__ import annotations
@@ -21,26 +18,26 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.training.core.control_plane import CHANGE, LOST, Entry
+from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, WORKER_LOST, ControlEntry
 
-SMOOTHED = 10
-"""Steps whose mean loss is held against a target; chosen."""
+LOSS_SMOOTHING_STEPS = 10
+"""Number of steps whose mean loss is compared with the target. Chosen, not derived."""
 
-EVERY = 10
-"""Steps between two evaluations where a metric is the target and nothing else was said; chosen."""
+DEFAULT_EVAL_INTERVAL = 10
+"""Default number of steps between evaluations when a target metric is set. Chosen, not derived."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Targets:
-    """What ends a run early, and what is evaluated on the way.
+class StoppingTargets:
+    """Configures early stopping and periodic evaluation.
 
     Args:
-        loss: stop when the smoothed loss is at most this.
-        metric: stop when the task's main metric is at least this (at most, where `Task.falling` names it).
-        evaluate_every: steps between evaluations on worker 0; 0: only after the last step, or every 10 where a metric
-            is the target.
-        charge_evaluation: let evaluations take time on the clock; otherwise they are free in virtual time, and on the
-            real clock, where all workers pause for them, their time is left out of the time to target.
+        loss: Stop when the smoothed loss is at most this.
+        metric: Stop when the task's main metric is at least this (at most, if it is in `Task.lower_is_better`).
+        evaluate_every: Steps between evaluations on worker 0. 0 means only after the last step, or every 10 steps if
+            `metric` is set.
+        charge_evaluation: Count evaluation time. Otherwise it takes no virtual time; on a real clock all workers pause
+            for it, and it is excluded from the time to target.
     """
 
     loss: float | None = None
@@ -53,118 +50,118 @@ class Targets:
             raise ConfigurationError(f"evaluations every {self.evaluate_every} steps cannot be; give 1 or more")
 
     @property
-    def every(self) -> int:
-        """Steps between evaluations; 0: none on the way."""
-        return self.evaluate_every or (EVERY if self.metric is not None else 0)
+    def eval_interval(self) -> int:
+        """The number of steps between evaluations, or 0 if there is no periodic evaluation."""
+        return self.evaluate_every or (DEFAULT_EVAL_INTERVAL if self.metric is not None else 0)
 
 
-class Watch:
-    """What a worker knows, from the entries it has read, of how far the run has come.
+class EarlyStoppingMonitor:
+    """Tracks the progress of all workers from the control log and decides when to stop.
 
     Attributes:
-        stop: the last step that all workers take, once the targets are reached or workers go or come.
-        changes: it is because workers go or come that they stop.
-        present: the workers that are there.
-        evaluations: step -> metrics.
-        time_to_target: seconds, once the targets are reached.
+        stop_step: The last step to run. Set once the targets are reached or workers join or leave.
+        membership_changed: Whether the run stops because workers join or leave.
+        live_workers: Ranks of the workers that have not been lost.
+        evaluations: Metrics by step.
+        time_to_target: Seconds until the targets were reached, or None.
     """
 
-    def __init__(self, targets: Targets, num_workers: int) -> None:
-        self._targets, self.present = targets, set(range(num_workers))
-        self._losses: deque[float] = deque(maxlen=SMOOTHED)
-        self._open: dict[int, dict[int, Entry]] = {}
-        self._begin: float | None = None
-        self._furthest = -1
-        self._reached: dict[str, float] = {}
+    def __init__(self, targets: StoppingTargets, num_workers: int) -> None:
+        self._targets, self.live_workers = targets, set(range(num_workers))
+        self._losses: deque[float] = deque(maxlen=LOSS_SMOOTHING_STEPS)
+        self._incomplete_steps: dict[int, dict[int, ControlEntry]] = {}
+        self._start_time: float | None = None
+        self._highest_step = -1
+        self._reached_at: dict[str, float] = {}
         self.evaluations: dict[int, dict[str, float]] = {}
-        self.stop: int | None = None
-        self.changes = False
+        self.stop_step: int | None = None
+        self.membership_changed = False
 
     @property
-    def evaluated(self) -> int:
-        """The last step after which the model was evaluated; -1: there is none."""
+    def last_evaluated_step(self) -> int:
+        """The last step after which the model was evaluated, or -1."""
         return max(self.evaluations, default=-1)
 
     @property
     def time_to_target(self) -> float | None:
-        if self.stop is None or self._begin is None or not self._all_reached():
+        if self.stop_step is None or self._start_time is None or not self._all_reached():
             return None
-        return max(self._reached.values()) - self._begin
+        return max(self._reached_at.values()) - self._start_time
 
     def _all_reached(self) -> bool:
-        asked = {"loss": self._targets.loss, "metric": self._targets.metric}
-        wanted = {name for name, value in asked.items() if value is not None}
-        return bool(wanted) and wanted <= set(self._reached)
+        targets = {"loss": self._targets.loss, "metric": self._targets.metric}
+        active_targets = {name for name, value in targets.items() if value is not None}
+        return bool(active_targets) and active_targets <= set(self._reached_at)
 
-    def feed(self, entries: Iterable[Entry]) -> None:
-        """Take in entries: `step_entry`s, `metric_entry`s, and those of the engine."""
+    def process_entries(self, entries: Iterable[ControlEntry]) -> None:
+        """Update the state from control log entries posted by workers and by the engine."""
         for entry in entries:
             match entry[0]:
                 case "step":
-                    self._feed_step(entry)
+                    self._process_step_entry(entry)
                 case "metric":
-                    self._feed_metric(entry)
-                case word if word == LOST:
-                    self.present.discard(entry[1])
-                    self._close_steps()
-                case word if word == CHANGE and self.stop is None:
-                    self.changes, self.stop = True, self._furthest + 1
-            if self.stop is None and self._all_reached():
-                self.stop = self._furthest + 1
+                    self._process_metric_entry(entry)
+                case word if word == WORKER_LOST:
+                    self.live_workers.discard(entry[1])
+                    self._finalize_complete_steps()
+                case word if word == MEMBERSHIP_CHANGE and self.stop_step is None:
+                    self.membership_changed, self.stop_step = True, self._highest_step + 1
+            if self.stop_step is None and self._all_reached():
+                self.stop_step = self._highest_step + 1
 
-    def _feed_step(self, entry: Entry) -> None:
+    def _process_step_entry(self, entry: ControlEntry) -> None:
         _, step, rank, _, _, begin, _ = entry
-        self._begin = begin if self._begin is None else min(self._begin, begin)
-        self._furthest = max(self._furthest, step)
-        self._open.setdefault(step, {})[rank] = entry
-        self._close_steps()
+        self._start_time = begin if self._start_time is None else min(self._start_time, begin)
+        self._highest_step = max(self._highest_step, step)
+        self._incomplete_steps.setdefault(step, {})[rank] = entry
+        self._finalize_complete_steps()
 
-    def _close_steps(self) -> None:
-        """Take in the losses of the steps that all who are there have told; they are complete in order."""
-        for step in sorted(self._open):
-            if not self.present <= self._open[step].keys():
+    def _finalize_complete_steps(self) -> None:
+        """Record, in order, the global loss of each step that all live workers have reported."""
+        for step in sorted(self._incomplete_steps):
+            if not self.live_workers <= self._incomplete_steps[step].keys():
                 return
-            self._close(list(self._open.pop(step).values()))
+            self._finalize_step(list(self._incomplete_steps.pop(step).values()))
 
-    def _close(self, told: list[Entry]) -> None:
-        counted = [(loss, samples) for _, _, _, loss, samples, _, _ in told if loss is not None]
-        total = sum(samples for _, samples in counted)
+    def _finalize_step(self, entries: list[ControlEntry]) -> None:
+        losses_and_samples = [(loss, samples) for _, _, _, loss, samples, _, _ in entries if loss is not None]
+        total = sum(samples for _, samples in losses_and_samples)
         if total:
-            self._losses.append(sum(loss * samples for loss, samples in counted) / total)
+            self._losses.append(sum(loss * samples for loss, samples in losses_and_samples) / total)
         target = self._targets.loss
         if target is not None and self._losses and sum(self._losses) / len(self._losses) <= target:
-            self._reached.setdefault("loss", max(one[-1] for one in told))
+            self._reached_at.setdefault("loss", max(entry[-1] for entry in entries))
 
-    def _feed_metric(self, entry: Entry) -> None:
-        _, step, good, moment, metrics = entry
+    def _process_metric_entry(self, entry: ControlEntry) -> None:
+        _, step, target_met, timestamp, metrics = entry
         self.evaluations[step] = metrics
-        if good:
-            self._reached.setdefault("metric", moment)
+        if target_met:
+            self._reached_at.setdefault("metric", timestamp)
 
     def state_dict(self) -> dict[str, Any]:
-        """Taken between steps, when all that has been told is read."""
+        """Return the monitor's state. Call between steps, after processing all posted entries."""
         return {
             "losses": list(self._losses),
-            "begin": self._begin,
-            "furthest": self._furthest,
-            "reached": dict(self._reached),
+            "begin": self._start_time,
+            "furthest": self._highest_step,
+            "reached": dict(self._reached_at),
             "evaluations": dict(self.evaluations),
-            "stop": None if self.changes else self.stop,  # who goes on does so with the workers that are there then
+            "stop": None if self.membership_changed else self.stop_step,  # a resumed run has the new workers
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._losses.extend(state["losses"])
-        self._begin, self._furthest = state["begin"], state["furthest"]
-        self._reached.update(state["reached"])
+        self._start_time, self._highest_step = state["begin"], state["furthest"]
+        self._reached_at.update(state["reached"])
         self.evaluations.update(state["evaluations"])
-        self.stop = state["stop"]
+        self.stop_step = state["stop"]
 
 
-def step_entry(step: int, rank: int, loss: float | None, samples: int, begin: float, end: float) -> Entry:
-    """A worker has ended a step: its mean loss over its samples, and when."""
+def step_entry(step: int, rank: int, loss: float | None, samples: int, begin: float, end: float) -> ControlEntry:
+    """Return the control log entry for a finished step. `begin` and `end` are clock times in seconds."""
     return ["step", step, rank, loss, samples, begin, end]
 
 
-def metric_entry(step: int, good: bool, moment: float, metrics: Mapping[str, float] = {}) -> Entry:
-    """A worker has evaluated its model after a step: whether that is good enough, when, and what came out."""
-    return ["metric", step, good, moment, dict(metrics)]
+def metric_entry(step: int, target_met: bool, timestamp: float, metrics: Mapping[str, float] = {}) -> ControlEntry:
+    """Return the control log entry for an evaluation after `step`."""
+    return ["metric", step, target_met, timestamp, dict(metrics)]

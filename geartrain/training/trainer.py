@@ -1,4 +1,4 @@
-"""The training loop: binds a strategy to a rank, takes the steps, and ends cleanly whatever happens."""
+"""The built-in training loop, which binds a strategy to a rank, runs the steps and always cleans up."""
 
 from __future__ import annotations
 
@@ -7,51 +7,52 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from geartrain.common.errors import ConfigurationError, NotFinite, TaskError
-from geartrain.common.resource_limits import MOST_SEED, check_whole
-from geartrain.perf.capture.accounting import charged, uncharged
-from geartrain.perf.cluster.batch_split import shares
-from geartrain.perf.cluster.placement import ServicePlace
-from geartrain.training.checkpoint.manager import Checkpoints, Keeper, read_info
+from geartrain.common.errors import ConfigurationError, NonFiniteLossError, TaskError
+from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.perf.capture.accounting import always_charged, uncharged
+from geartrain.perf.cluster.batch_split import split_global_batch
+from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager, read_checkpoint_metadata
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS
-from geartrain.training.core.strategy import OnLostWorker, Strategy, check_samples, check_shapes
-from geartrain.training.core.worker import Batches, Service, StepResult, Task, Worker, quality
-from geartrain.training.early_stopping import Targets, Watch, metric_entry, step_entry
+from geartrain.training.core.strategy import OnLostWorker, Strategy, check_batch_size, check_supports_meta
+from geartrain.training.core.worker import Batches, Service, StepResult, Task, Worker, evaluate_metrics
+from geartrain.training.early_stopping import EarlyStoppingMonitor, StoppingTargets, metric_entry, step_entry
 
 
 @dataclass(frozen=True, kw_only=True)
-class Training:
-    """`main(ctx)` of a training run: what an engine runs on every rank. Pickles, if strategy and task do.
+class Trainer:
+    """The callable that an engine runs on every rank to train a task. Picklable if strategy and task are.
 
     Args:
-        strategy: how the ranks train together.
-        task: what is trained.
-        steps: training steps.
-        batch: samples in a global batch, at least one per worker.
-        seed: of the order of the data; the weights come from the seed of the run.
-        evaluate: compute the metric on worker 0 at the end, at no virtual cost.
-        checkpoints: what to save, and from where to go on; see `geartrain.training.checkpoint.manager`.
-        targets: when to stop early, and what to evaluate on the way; see `geartrain.training.early_stopping`.
-        speeds: of the nodes, in proportion to which batches are dealt to their workers; None deals equal shares.
+        strategy: The distributed training strategy.
+        task: The task to train.
+        steps: Number of training steps.
+        batch: Global batch size, at least one sample per worker.
+        seed: Seed for the data order. The weights are initialized from the run's seed.
+        evaluate: Compute the metric on worker 0 at the end. Takes no virtual time.
+        checkpoints: Checkpoint and resume configuration.
+        targets: Early stopping and periodic evaluation.
+        speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
 
-    Returns, on a worker, a dict of
-        losses: its mean loss in each step (None under meta tensors); of a run that went on, of the steps before, too,
-            unless another number of workers took them.
-        final_loss: the last of them.
-        samples: how many it used.
-        metric: of the task; empty on all workers but the first that is there.
-        stopped: the step in which another worker's loss was not finite, else None.
-        resumed: steps that had been taken when the run went on, else None.
-        left: steps after which all saved and left, because workers go or come; None when the run came to its end.
-        evaluations: [step, metrics] of each evaluation on the way.
-        time_to_target: seconds from the begin of the first step; None while the targets are not reached.
+    Calling it returns an empty dict on a service. On a worker the keys are:
+        losses: This worker's mean loss per step (None on meta tensors). Includes steps before a resume, unless the
+            number of workers changed.
+        final_loss: The last of these losses.
+        samples: Number of samples processed.
+        metric: The task's metrics. Empty except on the lowest live rank.
+        stopped: The step in which another worker's loss was non-finite, or None.
+        resumed: Steps completed before resuming, or None.
+        left: Steps completed when all workers saved and exited to resize, or None if the run finished.
+        evaluations: `[step, metrics]` for each periodic evaluation.
+        time_to_target: Seconds from the start of the first step, or None if the targets were not reached.
 
-    On a service the dict is empty. The loss of the global batch is the mean of the workers' losses weighted by their
-    samples; both stand in the step marks of the logs.
+    The global loss is the sample-weighted mean of the workers' losses. The logs record loss and sample count for each
+    step.
 
-    Raises NotFinite on the worker whose loss became NaN or infinite; the others return what they have.
+    Raises:
+        NonFiniteLossError: On the worker whose loss became NaN or infinite. The others return their results so far.
     """
 
     strategy: Strategy
@@ -60,33 +61,33 @@ class Training:
     batch: int
     seed: int = 0
     evaluate: bool = True
-    checkpoints: Checkpoints | None = None
-    targets: Targets | None = None
+    checkpoints: CheckpointConfig | None = None
+    targets: StoppingTargets | None = None
     speeds: Sequence[float] | None = None
 
     def check(self, num_workers: int, seed: int = 0) -> None:
-        """Refuse what cannot run, before anything does."""
-        check_samples(self.strategy, num_workers, self.batch)
+        """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
+        check_batch_size(self.strategy, num_workers, self.batch)
         if self.steps < 1:
             raise TaskError(f"{self.steps} steps train nothing; take at least 1")
-        for what, number in (("seed", seed), ("seed of the order of the data", self.seed)):
-            check_whole(what, number, least=0, most=MOST_SEED)
+        for label, number in (("seed", seed), ("seed of the order of the data", self.seed)):
+            check_int_range(label, number, minimum=0, maximum=MAX_SEED)
         if self.checkpoints and self.checkpoints.resume:
             services = self.strategy.roles(num_workers).services
-            saved = read_info(self.checkpoints.resume)
-            saved.check(self.identity(seed), self.strategy, num_workers, len(services))
+            metadata = read_checkpoint_metadata(self.checkpoints.resume)
+            metadata.check_resumable(self.run_identity(seed), self.strategy, num_workers, len(services))
 
     @property
     def on_lost_worker(self) -> OnLostWorker:
-        """What becomes of the run when a worker is lost."""
+        """The strategy's behavior when a worker is lost."""
         return self.strategy.on_lost_worker
 
-    def services(self, num_workers: int) -> Sequence[ServicePlace]:
-        """The services that exist beside so many workers."""
+    def services(self, num_workers: int) -> Sequence[ServicePlacement]:
+        """Return the service ranks that the strategy needs for `num_workers` workers."""
         return self.strategy.roles(num_workers).services
 
-    def identity(self, seed: int) -> dict[str, Any]:
-        """What makes a run with this seed itself: a checkpoint of another one is refused."""
+    def run_identity(self, seed: int) -> dict[str, Any]:
+        """Return the values that must match for a checkpoint to be resumed by this run."""
         return {
             "strategy": str(self.strategy),
             "task": self.task.name,
@@ -98,26 +99,26 @@ class Training:
     def __call__(self, ctx: Context) -> dict[str, Any]:
         self.check(ctx.num_workers, ctx.seed)
         if ctx.meta:
-            check_shapes(self.strategy)
-        part = self.strategy.bind(ctx, self.task)
-        keeper = None
+            check_supports_meta(self.strategy)
+        participant = self.strategy.bind(ctx, self.task)
+        checkpoint_manager = None
         if self.checkpoints:
-            keeper = Keeper(self.checkpoints, self.identity(ctx.seed), ctx, self.strategy)
-        if isinstance(part, Service):
-            if keeper:
-                keeper.attend(part)
-            part.run()
+            checkpoint_manager = CheckpointManager(self.checkpoints, self.run_identity(ctx.seed), ctx, self.strategy)
+        if isinstance(participant, Service):
+            if checkpoint_manager:
+                checkpoint_manager.manage_service(participant)
+            participant.run()
             return {}
         try:
-            return _Run(self, ctx, part, keeper).run()
+            return _WorkerLoop(self, ctx, participant, checkpoint_manager).run()
         finally:
-            if keeper:
-                keeper.close()
-            part.close()
+            if checkpoint_manager:
+                checkpoint_manager.close()
+            participant.close()
 
 
-class Dealt(Protocol):
-    """What decides which samples a worker gets; see `Training`."""
+class DataConfig(Protocol):
+    """The fields of `Trainer` that determine which samples each worker receives."""
 
     @property
     def strategy(self) -> Strategy: ...
@@ -135,87 +136,95 @@ class Dealt(Protocol):
     def speeds(self) -> Sequence[float] | None: ...
 
 
-def dealt_batches(what: Dealt, ctx: Context) -> Batches:
-    """This worker's share of the data."""
-    shard = what.strategy.data_shard
-    batches = what.task.batches(*shard(ctx.rank, ctx.num_workers), what.batch, what.seed)
-    if what.speeds is not None:
-        # Batches of a user's own may look like `Batches` without being made from it.
-        deal = getattr(type(batches), "deal", Batches.deal)
-        deal(batches, shares(what.batch, ctx.nodes[: ctx.num_workers], what.speeds, shard))
+def make_worker_batches(config: DataConfig, ctx: Context) -> Batches:
+    """Return this worker's data loader, with local batch sizes proportional to node speeds if given."""
+    shard = config.strategy.data_shard
+    batches = config.task.batches(*shard(ctx.rank, ctx.num_workers), config.batch, config.seed)
+    if config.speeds is not None:
+        # A user's loader may implement `Batches` without inheriting from it.
+        set_sizes = getattr(type(batches), "set_local_batch_sizes", Batches.set_local_batch_sizes)
+        set_sizes(batches, split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.speeds, shard))
     return batches
 
 
-class _Run:
-    """The steps of one worker.
+class _WorkerLoop:
+    """Runs the training steps of one worker.
 
-    Its time is that of the clock, less the time in which training paused to save or, unless that is charged, evaluate.
+    Its timestamps exclude pauses for checkpointing and, unless `charge_evaluation` is set, for evaluation.
     """
 
-    def __init__(self, training: Training, ctx: Context, worker: Worker, keeper: Keeper | None) -> None:
-        self._training, self._ctx, self._worker, self._keeper = training, ctx, worker, keeper
-        with uncharged():  # data is loaded by whoever needs it first in a process: no part of the run
-            self._batches = dealt_batches(training, ctx)
+    def __init__(
+        self, trainer: Trainer, ctx: Context, worker: Worker, checkpoint_manager: CheckpointManager | None
+    ) -> None:
+        self._trainer, self._ctx, self._worker, self._checkpoint_manager = trainer, ctx, worker, checkpoint_manager
+        with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
+            self._batches = make_worker_batches(trainer, ctx)
         self._nonfinite_flag = worker.nonfinite_flag
         self._losses: list[float | None] = []
-        self._samples, self._paused = 0, 0.0
-        if training.targets and ctx.meta:
+        self._samples, self._paused_seconds = 0, 0.0
+        if trainer.targets and ctx.meta:
             raise ConfigurationError("a timing-only run (meta=True) has no loss and no metric; leave out the targets")
-        watched = training.targets is not None or ctx.control_plane.elastic
-        self._targets = training.targets or Targets()
-        self._watch = Watch(self._targets, ctx.num_workers) if watched else None
-        self._ledger = ctx.control_plane.ledger(PROGRESS) if watched else None
+        needs_monitor = trainer.targets is not None or ctx.control_plane.elastic
+        self._targets = trainer.targets or StoppingTargets()
+        self._monitor = EarlyStoppingMonitor(self._targets, ctx.num_workers) if needs_monitor else None
+        self._control_log = ctx.control_plane.open_control_log(PROGRESS) if needs_monitor else None
 
     def run(self) -> dict[str, Any]:
-        training, ctx, keeper = self._training, self._ctx, self._keeper
-        first = self._resume()
-        stopped = None
-        for step in range(first, training.steps):
-            if self._watch and self._watch.stop is not None and step > self._watch.stop:
+        trainer, ctx, checkpoint_manager = self._trainer, self._ctx, self._checkpoint_manager
+        first_step = self._resume()
+        nonfinite_step = None
+        for step in range(first_step, trainer.steps):
+            if self._monitor and self._monitor.stop_step is not None and step > self._monitor.stop_step:
                 break
             begin = self._now()
             result = self._step(step)
             if not ctx.meta and is_nonfinite(self._nonfinite_flag):
-                stopped = step
+                nonfinite_step = step
                 break
-            self._tell(step, result, begin)
-            if keeper and (self._leaves(step) or (keeper.due(step + 1) and not self._done(step))):
-                self._save(keeper, step + 1)
+            self._report_step(step, result, begin)
+            if checkpoint_manager and (
+                self._exits_for_resize(step) or (checkpoint_manager.is_due(step + 1) and not self._is_stop_step(step))
+            ):
+                self._save(checkpoint_manager, step + 1)
         metric: dict[str, float] = {}
-        left = self._watch.stop + 1 if self._watch and self._watch.stop is not None and self._leaves() else None
-        if stopped is None and left is None:
+        resize_step = (
+            self._monitor.stop_step + 1
+            if self._monitor and self._monitor.stop_step is not None and self._exits_for_resize()
+            else None
+        )
+        if nonfinite_step is None and resize_step is None:
             self._worker.finish()
-            if training.evaluate:
-                self._worker.assemble()
-            if training.evaluate and self._is_first() and not ctx.meta:
+            if trainer.evaluate:
+                self._worker.gather_full_model()
+            if trainer.evaluate and self._is_lowest_live_rank() and not ctx.meta:
                 with uncharged():
-                    metric = quality(training.task, self._worker.model)
+                    metric = evaluate_metrics(trainer.task, self._worker.model)
         return {
             "final_loss": self._losses[-1] if self._losses else None,
             "losses": self._losses,
             "metric": metric,
             "samples": self._samples,
-            "stopped": stopped,
-            "resumed": first or None,
-            "left": left,
-            "evaluations": list(self._watch.evaluations.items()) if self._watch else [],
-            "time_to_target": self._watch.time_to_target if self._watch else None,
+            "stopped": nonfinite_step,
+            "resumed": first_step or None,
+            "left": resize_step,
+            "evaluations": list(self._monitor.evaluations.items()) if self._monitor else [],
+            "time_to_target": self._monitor.time_to_target if self._monitor else None,
         }
 
     def _now(self) -> float:
-        return self._ctx.clock.now() - self._paused
+        return self._ctx.clock.now() - self._paused_seconds
 
     def _step(self, step: int) -> StepResult:
         ctx = self._ctx
         ctx.mark_step(step, "begin")
         result = self._worker.step(self._batches)
-        age = {} if result.staleness is None else {"staleness": result.staleness}
-        ctx.mark_step(step, "end", loss=result.loss, samples=result.samples, **age, **result.values)
+        staleness = {} if result.staleness is None else {"staleness": result.staleness}
+        ctx.mark_step(step, "end", loss=result.loss, samples=result.samples, **staleness, **result.values)
         self._losses.append(result.loss)
         self._samples += result.samples
         if result.loss is not None and not math.isfinite(result.loss):
-            raise NotFinite(
-                f"the loss of worker {ctx.rank} became {result.loss} in step {step} ({self._training.strategy}).\n"
+            raise NonFiniteLossError(
+                f"the loss of worker {ctx.rank} became {result.loss} in step {step} ({self._trainer.strategy}).\n"
                 "  lower the learning rate, look at the samples of that step, or start from another seed",
                 rank=ctx.rank,
                 step=step,
@@ -224,98 +233,109 @@ class _Run:
 
     # --- targets ----------------------------------------------------------------------------------------------------
 
-    def _done(self, step: int) -> bool:
-        return self._watch is not None and self._watch.stop == step
+    def _is_stop_step(self, step: int) -> bool:
+        return self._monitor is not None and self._monitor.stop_step == step
 
-    def _leaves(self, step: int | None = None) -> bool:
-        """Whether all leave because workers go or come: after `step`, if it is given. The last step ends the run."""
-        watch = self._watch
-        if watch is None or watch.stop is None or not watch.changes or watch.stop + 1 >= self._training.steps:
+    def _exits_for_resize(self, step: int | None = None) -> bool:
+        """Return whether all workers exit early to resize (after `step`, if given). False for the final step."""
+        monitor = self._monitor
+        if (
+            monitor is None
+            or monitor.stop_step is None
+            or not monitor.membership_changed
+            or monitor.stop_step + 1 >= self._trainer.steps
+        ):
             return False
-        return step is None or watch.stop == step
+        return step is None or monitor.stop_step == step
 
-    def _tell(self, step: int, result: StepResult, begin: float) -> None:
-        """Tell the others of the step, and read what they have told."""
-        targets, watch, ledger = self._targets, self._watch, self._ledger
-        if watch is None or ledger is None:
+    def _report_step(self, step: int, result: StepResult, begin: float) -> None:
+        """Post this step to the control log, evaluate if due, and read the other workers' entries."""
+        targets, monitor, control_log = self._targets, self._monitor, self._control_log
+        if monitor is None or control_log is None:
             return
         end = self._now()
-        ledger.post(step_entry(step, self._ctx.rank, result.loss, result.samples, begin, end))
-        if targets.every and (step + 1) % targets.every == 0:
-            with charged() if targets.charge_evaluation else uncharged():
+        control_log.post(step_entry(step, self._ctx.rank, result.loss, result.samples, begin, end))
+        if targets.eval_interval and (step + 1) % targets.eval_interval == 0:
+            with always_charged() if targets.charge_evaluation else uncharged():
                 self._evaluate(step, end, targets)
-        watch.feed(ledger.read())
+        monitor.process_entries(control_log.read())
 
-    def _evaluate(self, step: int, end: float, targets: Targets) -> None:
-        """The first worker evaluates. On a real clock the others pause with it, so that no step of theirs waits."""
-        watch, ledger, ctx = self._watch, self._ledger, self._ctx
-        assert watch is not None and ledger is not None
-        before = ctx.clock.now()
-        if not ctx.control_plane.virtual:
+    def _evaluate(self, step: int, end: float, targets: StoppingTargets) -> None:
+        """Evaluate on the lowest live rank. On a real clock the others pause too, so their step times are
+        unaffected.
+        """
+        monitor, control_log, ctx = self._monitor, self._control_log, self._ctx
+        assert monitor is not None and control_log is not None
+        pause_start = ctx.clock.now()
+        if not ctx.control_plane.has_virtual_clock:
             self._worker.pause()
         self._worker.apply_pending_updates()
-        self._worker.assemble()
-        while not ctx.control_plane.virtual and watch.evaluated < step and not self._is_first():
-            watch.feed(ledger.wait())  # also that the first one is lost, and who it is now
-        if self._is_first() and watch.evaluated < step:
-            metrics = quality(self._training.task, self._worker.model)
-            moment = self._now() if targets.charge_evaluation else end
-            ledger.post(metric_entry(step, self._good(metrics, targets.metric), moment, metrics))
+        self._worker.gather_full_model()
+        while (
+            not ctx.control_plane.has_virtual_clock
+            and monitor.last_evaluated_step < step
+            and not self._is_lowest_live_rank()
+        ):
+            monitor.process_entries(control_log.wait())  # also reports if the evaluating worker is lost
+        if self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
+            metrics = evaluate_metrics(self._trainer.task, self._worker.model)
+            timestamp = self._now() if targets.charge_evaluation else end
+            control_log.post(metric_entry(step, self._meets_target(metrics, targets.metric), timestamp, metrics))
         if not targets.charge_evaluation:
-            self._paused += ctx.clock.now() - before
+            self._paused_seconds += ctx.clock.now() - pause_start
 
-    def _is_first(self) -> bool:
-        """Whether this is the first worker that is there."""
-        if self._watch is None or self._ledger is None:
+    def _is_lowest_live_rank(self) -> bool:
+        """Return whether this worker has the lowest rank among the live workers."""
+        if self._monitor is None or self._control_log is None:
             return self._ctx.rank == 0
-        self._watch.feed(self._ledger.read())
-        return self._ctx.rank == min(self._watch.present)
+        self._monitor.process_entries(self._control_log.read())
+        return self._ctx.rank == min(self._monitor.live_workers)
 
-    def _good(self, metrics: dict[str, float], target: float | None) -> bool:
+    def _meets_target(self, metrics: dict[str, float], target: float | None) -> bool:
         if target is None:
             return False
         if not metrics:
-            raise TaskError(f"task {self._training.task.name!r} has no metric; give a loss as the target")
+            raise TaskError(f"task {self._trainer.task.name!r} has no metric; give a loss as the target")
         name, value = next(iter(metrics.items()))
-        return value <= target if name in self._training.task.falling else value >= target
+        return value <= target if name in self._trainer.task.lower_is_better else value >= target
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 
-    def _save(self, keeper: Keeper, steps: int) -> None:
-        before = self._ctx.clock.now()
-        self._worker.apply_pending_updates()  # before all meet to save: states do not change after that
+    def _save(self, checkpoint_manager: CheckpointManager, steps: int) -> None:
+        pause_start = self._ctx.clock.now()
+        self._worker.apply_pending_updates()  # state must not change after the checkpoint barrier
         self._worker.pause()
-        keeper.save(steps, self._state)
-        self._paused += self._ctx.clock.now() - before
+        checkpoint_manager.save(steps, self._state)
+        self._paused_seconds += self._ctx.clock.now() - pause_start
 
     def _state(self) -> dict[str, Any]:
-        if self._watch and self._ledger:
-            self._watch.feed(self._ledger.read())
+        if self._monitor and self._control_log:
+            self._monitor.process_entries(self._control_log.read())
         return {
             "worker": self._worker.state_dict(),
             "batches": self._batches.state_dict(),
-            "watch": self._watch.state_dict() if self._watch else None,
+            "watch": self._monitor.state_dict() if self._monitor else None,
             "losses": self._losses,
             "samples": self._samples,
             "time": self._now(),
         }
 
     def _resume(self) -> int:
-        """Load what was saved; the first step to take."""
-        keeper = self._keeper
-        if keeper is None:
+        """Load the checkpoint, if any, and return the index of the first step to run."""
+        checkpoint_manager = self._checkpoint_manager
+        if checkpoint_manager is None:
             return 0
-        state = keeper.load()
+        state = checkpoint_manager.load()
         if state is None:
-            keeper.go_on(None)
+            checkpoint_manager.restore_rng_and_clock(None)
             return 0
         with uncharged():
             self._worker.load_state_dict(state["worker"])
             self._batches.load_state_dict(state["batches"])
-        if self._watch and state["watch"]:
-            self._watch.load_state_dict(state["watch"])
-        if keeper.same_workers:
+        if self._monitor and state["watch"]:
+            self._monitor.load_state_dict(state["watch"])
+        if checkpoint_manager.has_same_num_workers:
             self._losses, self._samples = state["losses"], state["samples"]
-        keeper.go_on(state["random"])
-        self._paused = keeper.moment_saved - state["time"]
-        return keeper.first_step
+        checkpoint_manager.restore_rng_and_clock(state["random"])
+        self._paused_seconds = checkpoint_manager.checkpoint_time - state["time"]
+        return checkpoint_manager.first_step

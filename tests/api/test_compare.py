@@ -1,4 +1,4 @@
-"""`geartrain.compare`: the same answers as `predict`, and what a comparison can do."""
+"""Tests of `geartrain.compare`, including its agreement with `predict`."""
 
 import json
 
@@ -7,7 +7,7 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 
-ON_SHAPES = [
+WORKLOAD_CASES = [
     {"workload": "resnet50", "cluster": "ethernet-10g", "strategies": "synchronous", "workers": 2},
     {"workload": "alexnet", "cluster": "ethernet-10g", "strategies": "dear", "workers": 3},
     {"workload": "alexnet", "cluster": "ethernet-25g", "strategies": "parameter_server:servers=2", "workers": 4},
@@ -23,22 +23,22 @@ ON_SHAPES = [
     },
     {"workload": "alexnet", "cluster": "ethernet-1g", "strategies": "single", "workers": 1},
 ]
-ON_DATA = [
+TASK_CASES = [
     {"task": "digits", "cluster": "ethernet-1g", "strategies": "synchronous", "workers": 2},
     {"task": "digits", "cluster": "ethernet-10g", "strategies": "synchronous:exchange=ring", "workers": 3, "batch": 50},
 ]
 
 
 @pytest.mark.parametrize(
-    ("question", "close"), [*((one, 1e-8) for one in ON_SHAPES), *((one, 1e-3) for one in ON_DATA)]
+    ("question", "close"), [*((one, 1e-8) for one in WORKLOAD_CASES), *((one, 1e-3) for one in TASK_CASES)]
 )
 def test_predict_and_compare_give_the_same_step_time(question, close):
-    """Of a task `compare` runs every operation, and a prediction knows those of the traced step."""
+    """For a task, `compare` runs every op, while `predict` knows only those of the traced step."""
     predicted = gt.predict(**question)[0]
     compared = gt.compare(**question, steps=5 if "task" in question else None)
     (result,) = compared.results
     assert result.mean.step_time == pytest.approx(predicted.step_time, rel=close)
-    assert compared.records()[0]["batch"] == predicted.question.batch
+    assert compared.records()[0]["batch"] == predicted.spec.batch
     assert result.mean.bytes_sent == predicted.bytes_per_rank
 
 
@@ -49,7 +49,7 @@ def found():
     )
 
 
-def test_each_run_has_the_same_samples_for_each_worker(found):
+def test_default_batch_scales_with_workers(found):
     assert [(one["strategy"], one["workers"], one["batch"]) for one in found.records()] == [
         ("synchronous", 2, 64),
         ("dear", 2, 64),
@@ -59,22 +59,22 @@ def test_each_run_has_the_same_samples_for_each_worker(found):
     assert "2 steps of 32 samples for each worker" in repr(found)
 
 
-def test_its_text_says_who_wins(found):
+def test_repr_includes_verdict(found):
     assert "On ethernet-10g with 4 workers all strategies take about " in repr(found)
     assert found._repr_html_().count("<tr>") == 1 + 4
 
 
-def test_save_and_report_without_files_of_the_runs(found, tmp_path):
+def test_save_and_report_work_without_output_folder(found, tmp_path):
     records = json.loads((found.save(tmp_path) / "comparison.json").read_text())
     assert [one["step_time"] for one in records] == [one["step_time"] for one in found.records()]
     assert "Comparison: alexnet" in found.report(tmp_path / "page.html").read_text()
 
 
-def test_it_goes_on_where_it_was_ended(tmp_path):
+def test_resume_reuses_finished_runs(tmp_path):
     asked = {"task": "digits", "cluster": "ethernet-1g", "strategies": "synchronous", "workers": 2, "steps": 3}
     first = gt.compare(**asked, out=tmp_path)
     second = gt.compare(**asked, out=tmp_path, resume=True)
-    assert second.results[0].read and second.results[0].mean == first.results[0].mean
+    assert second.results[0].from_cache and second.results[0].mean == first.results[0].mean
     assert "<h2>Run details</h2>" in second.report(tmp_path / "page.html").read_text()
     with pytest.raises(ConfigurationError, match="has another configuration"):
         gt.compare(**{**asked, "workers": 3}, out=tmp_path, resume=True)
@@ -92,13 +92,13 @@ def test_it_goes_on_where_it_was_ended(tmp_path):
         ({"resume": True}, "resume continues the comparison in `out`"),
     ],
 )
-def test_what_is_refused(given, message):
+def test_invalid_arguments_raise(given, message):
     with pytest.raises(ConfigurationError) as caught:
         gt.compare(**{"task": "digits", "cluster": "ethernet-1g", "strategies": "synchronous", **given})
     assert message in str(caught.value)
 
 
-def test_a_function_follows_how_it_goes_on():
+def test_progress_callback_receives_updates():
     told = []
     question = {"workload": "alexnet", "cluster": "ethernet-10g", "workers": 2}
     gt.compare(**question, strategies=["synchronous", "dear"], steps=2, jobs=1, progress=told.append)

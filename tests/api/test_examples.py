@@ -1,4 +1,4 @@
-"""The examples in the docstrings of what Python users call give what they show."""
+"""Runs the doctests of the public API."""
 
 import doctest
 from importlib import import_module

@@ -1,4 +1,4 @@
-"""`geartrain.init()`: the world of a script, whoever started it; and the example that uses it, on every engine."""
+"""Tests of `geartrain.init()` and examples/attach.py under each engine and launcher."""
 
 import subprocess
 import sys
@@ -54,7 +54,7 @@ def lines(text):
 
 
 @pytest.mark.parametrize("before", [False, True])
-def test_under_simulate(tmp_path, capsys, before):
+def test_init_under_simulate(tmp_path, capsys, before):
     record = simulate_script(str(script(tmp_path, before)), [], CLUSTER, 3)
     assert lines(capsys.readouterr().out) == [
         "[0] 0 3 3 worker cpu (0, 1, 2) 18.0 True",
@@ -69,12 +69,12 @@ def test_under_simulate(tmp_path, capsys, before):
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
 @pytest.mark.parametrize("before", [False, True])
-def test_under_run(tmp_path, capfd, before):
+def test_init_under_run(tmp_path, capfd, before):
     record = launch_script(script(tmp_path, before), ranks=3)
     found = lines(capfd.readouterr().out)
     assert found == [f"[{rank}] {rank} 3 3 worker cpu (0, 0, 0) {[18.0, 36.0, 36.0][rank]} True" for rank in range(3)]
     kinds = [[op.kind for op in log.ops] for log in record.logs]
-    assert kinds == [["all_reduce"] * 2, ["all_reduce"] * 3, ["all_reduce"] * 3]  # what setting up sent is not there
+    assert kinds == [["all_reduce"] * 2, ["all_reduce"] * 3, ["all_reduce"] * 3]  # setup traffic is not recorded
     assert all(len(log.steps) == 1 for log in record.logs)
 
 
@@ -84,12 +84,12 @@ def same_context(ctx):
 
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
-def test_inside_a_function_of_an_engine():
+def test_init_inside_engine_returns_its_context():
     assert SimulatedEngine().run(same_context, CLUSTER, workers=2).results == [True, True]
     assert RealEngine().run(same_context, CLUSTER, workers=2).results == [True, True]
 
 
-def test_alone(monkeypatch):
+def test_init_without_launcher_has_one_rank(monkeypatch):
     for name in ("RANK", "WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
     ctx = geartrain.init()
@@ -105,7 +105,8 @@ def test_alone(monkeypatch):
         ctx.mark_step(0, "begin")
         with ctx.trace.span("work"):
             ctx.mark_step(0, "end")
-        assert ctx.recorder.log.ops == ctx.recorder.log.steps == ctx.recorder.log.spans == []  # a run without an end
+        # the log would grow without bound
+        assert ctx.recorder.log.ops == ctx.recorder.log.steps == ctx.recorder.log.spans == []
     finally:
         dist.destroy_process_group()
     again = geartrain.init()
@@ -117,7 +118,7 @@ def test_alone(monkeypatch):
 
 
 def assert_expected(found):
-    """Sixty steps that nearly reach the optimum: what is left of a gradient there is rounding for a good part."""
+    """Compare with the expected output loosely: after 60 steps, near the optimum, rounding dominates gradients."""
     expected = EXAMPLE.with_suffix(".out").read_text().splitlines()
     assert_same_lines(found, expected, rtol=1e-2, atol=1e-3)
 
@@ -133,14 +134,14 @@ def test_the_example_prints_the_same_on_every_engine(capfd):
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", str(EXAMPLE)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
-    # Both processes write to one pipe, so a line may end in the middle of another's end.
+    # Both processes write to one pipe, so their line endings may interleave.
     assert all(line.partition(" ")[2] in done.stdout for line in simulated), done.stdout
 
 
 @pytest.mark.parametrize(
     "options", [["--clip", "0.5", "--accumulate", "2"], ["--autocast", "--strategy", "synchronous:exchange=ring"]]
 )
-def test_options_of_the_example(options, capsys):
+def test_example_options_keep_ranks_in_sync(options, capsys):
     simulate_script(str(EXAMPLE), [*options, "--steps", "5"], CLUSTER, 2)
     first, second = lines(capsys.readouterr().out)
     assert first.partition("sum")[2] == second.partition("sum")[2] != ""

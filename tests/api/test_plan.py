@@ -5,8 +5,8 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.common.errors import CannotFit, ConfigurationError
-from tests.analysis.planner import made
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from tests.analysis.planner import builders
 
 
 @pytest.fixture(scope="module")
@@ -14,13 +14,13 @@ def found():
     return gt.plan(workload="alexnet", cluster="ethernet-10g", workers=4, batch=128)
 
 
-def test_the_plan_is_a_run(found):
+def test_plan_converts_to_run(found):
     best = found.plan.best
     assert (found.run.workers, found.run.batch, found.run.strategy) == (best.ranks, 128, best.strategy)
     assert found.run.predict().step_time == best.closed.step_time
 
 
-def test_it_says_what_and_why(found, tmp_path):
+def test_plan_report_explains_choice(found, tmp_path):
     text = repr(found)
     assert "Plan for alexnet on ethernet-10g: " in text and "How it was chosen" in text and "import geartrain" in text
     assert len(found.records()) == 1 + len(found.plan.runners_up)
@@ -28,8 +28,8 @@ def test_it_says_what_and_why(found, tmp_path):
     assert told["strategy"] == str(found.run.strategy)
 
 
-def test_what_is_refused():
+def test_invalid_or_infeasible_request_raises():
     with pytest.raises(ConfigurationError, match="efficiency 2 is out of range"):
         gt.plan(workload="alexnet", min_efficiency=2)
-    with pytest.raises(CannotFit):
-        gt.plan(workload="alexnet", cluster=made.cluster(memory="64 MiB"), workers=2, batch=200)
+    with pytest.raises(InsufficientMemoryError):
+        gt.plan(workload="alexnet", cluster=builders.cluster(memory="64 MiB"), workers=2, batch=200)

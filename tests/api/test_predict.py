@@ -1,4 +1,4 @@
-"""`geartrain.predict` and what its answer can do: text, notebook, data frame, files, page."""
+"""Tests of `geartrain.predict` and its text, notebook, data frame, file and HTML outputs."""
 
 import csv
 import json
@@ -19,22 +19,22 @@ def found():
     )
 
 
-def test_a_prediction_for_each_run_and_a_reason_where_there_is_none(found):
-    assert [(str(one.question.strategy), one.question.ranks, one.question.batch) for one in found] == [
+def test_each_run_has_prediction_or_failure_reason(found):
+    assert [(str(one.spec.strategy), one.spec.ranks, one.spec.batch) for one in found] == [
         ("synchronous", 1, 32),
         ("single", 1, 32),
         ("synchronous", 2, 64),
     ]
-    assert len(found) == 3 and found[-1].question.ranks == 2
+    assert len(found) == 3 and found[-1].spec.ranks == 2
     assert [str(one).partition(":")[0] for one in found.failed] == ["single on ethernet-10g with 2 worker(s)"]
 
 
-def test_one_run_alone_gives_the_same(found):
+def test_run_predict_matches_predict(found):
     run = gt.Run(workload="alexnet", cluster="ethernet-10g", workers=2)
     assert run.predict().step_time == found[-1].step_time
 
 
-def test_its_text_is_the_table_and_the_reasons(found):
+def test_repr_has_table_and_explanations(found):
     text = repr(found)
     assert text.startswith("alexnet on ethernet-10g, analytical model, compute model: roofline")
     assert (
@@ -47,7 +47,7 @@ def test_a_notebook_shows_a_table(found):
     assert markup.count("<tr>") == 1 + len(found) and "<caption" in markup and "<script" not in markup
 
 
-def test_names_are_text_in_markup():
+def test_names_are_escaped_in_html():
     workload = gt.Run(workload="alexnet", workers=1).workload
     shown = gt.Run(workload=replace(workload, name="<script>alert(1)</script>"), workers=1).predict()
     assert "<script>alert" not in shown._repr_html_() and "&lt;script&gt;" in shown._repr_html_()
@@ -67,7 +67,7 @@ def test_save_and_report(found, tmp_path):
 
 
 def test_pandas(found, monkeypatch):
-    """A stand-in: pandas is none of the project's dependencies."""
+    """Uses a fake module, because pandas is not a dependency."""
     frame = SimpleNamespace(DataFrame=SimpleNamespace(from_records=lambda records: records))
     monkeypatch.setitem(sys.modules, "pandas", frame)
     assert found.to_pandas() == found.records()
@@ -77,6 +77,6 @@ def test_pandas(found, monkeypatch):
 
 
 def test_errors_name_arguments_and_not_flags():
-    """The closed form's message says --compute to users of the command line."""
+    """The same message names `--compute` on the command line."""
     with pytest.raises(ConfigurationError, match=r"takes no time by constant:0 s; give another compute$"):
         gt.Run(workload="alexnet", workers=1, compute="constant:0 s").predict()

@@ -1,4 +1,4 @@
-"""`Run` takes names, objects and paths, fills in defaults, and refuses what cannot be with the argument's name."""
+"""Tests of `Run` argument conversion, defaults and validation."""
 
 from dataclasses import FrozenInstanceError, replace
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, UnknownName
+from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, UnknownNameError
 from geartrain.models import get_workload
 from geartrain.perf.cluster import dump_cluster, load_cluster
 from geartrain.perf.compute.compute import Roofline
@@ -33,7 +33,7 @@ def test_defaults():
     assert gt.Run(task="digits", workers=2, engine="real").compute is None
 
 
-def test_it_is_a_frozen_value():
+def test_run_is_immutable():
     run = gt.Run(task="digits", cluster="ethernet-1g", workers=2)
     with pytest.raises(FrozenInstanceError):
         run.workers = 3
@@ -52,7 +52,7 @@ class Small(torch.nn.Module):
         return self.layer(rows)
 
 
-def test_a_module_is_a_workload():
+def test_module_is_accepted_as_workload():
     run = gt.Run(workload=Small(), cluster="ethernet-1g", workers=2)
     assert (run.workload.name, run.workload.num_parameters) == ("Small", 36)
     assert run.predict().bytes_per_rank == 36 * 4
@@ -76,9 +76,9 @@ def test_a_module_is_a_workload():
         ({"workers": 2, "workload": 5}, ConfigurationError, "workload is 5, of type int"),
         ({"workers": 2, "workload": "vgg16", "compute": 5}, ConfigurationError, "compute is 5, of type int"),
         ({"workers": 2, "task": "vgg16"}, ConfigurationError, "give workload vgg16 instead of task vgg16"),
-        ({"workers": 2, "workload": "resnet5O"}, UnknownName, "did you mean 'resnet50'"),
-        ({"workers": 2, "task": "digits", "engine": "rael"}, UnknownName, "did you mean 'real'"),
-        ({"workers": 2, "workload": "vgg16", "compute": "magic"}, UnknownName, "compute model"),
+        ({"workers": 2, "workload": "resnet5O"}, UnknownNameError, "did you mean 'resnet50'"),
+        ({"workers": 2, "task": "digits", "engine": "rael"}, UnknownNameError, "did you mean 'real'"),
+        ({"workers": 2, "workload": "vgg16", "compute": "magic"}, UnknownNameError, "compute model"),
         ({"workers": 2, "workload": "vgg16", "compute": "measured"}, ConfigurationError, "'measured' needs a task"),
         ({"workers": 2, "workload": "vgg16", "engine": "real"}, ConfigurationError, "shapes and no numbers"),
         ({"workers": 2, "task": "digits", "engine": "emulated"}, ConfigurationError, "give cluster, e.g. ethernet-1g"),
@@ -94,13 +94,13 @@ def test_a_module_is_a_workload():
         ),
     ],
 )
-def test_what_is_refused(given, error, message):
+def test_invalid_arguments_raise(given, error, message):
     with pytest.raises(error) as caught:
         gt.Run(**given)
     assert message in str(caught.value)
 
 
-def test_a_prediction_that_cannot_be_says_why():
+def test_infeasible_prediction_raises():
     with pytest.raises(PlacementError):
         gt.Run(workload="alexnet", cluster=ROOT / "examples/clusters/two-sites.toml", workers=1000).predict()
     with pytest.raises(StrategyError, match="trains in one process"):
@@ -109,4 +109,4 @@ def test_a_prediction_that_cannot_be_says_why():
 
 def test_compute_may_be_an_object():
     half = gt.Run(workload="alexnet", cluster="ethernet-1g", workers=1, compute=Roofline(0.5)).predict()
-    assert half.question.model == Roofline(0.5)
+    assert half.spec.compute_model == Roofline(0.5)

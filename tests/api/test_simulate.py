@@ -22,7 +22,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.multi
-def test_a_script_says_where_its_time_goes(workdir):
+def test_simulate_reports_time_and_traffic(workdir):
     (workdir / "train.py").write_text(SCRIPT)
     found = gt.simulate("train.py", [250_000], cluster="ethernet-1g", workers=2, compute="constant:0 s")
     assert [one["bytes_sent"] for one in found.records()] == [1_000_000, 1_000_000]
@@ -32,7 +32,7 @@ def test_a_script_says_where_its_time_goes(workdir):
         assert json.load(file)["otherData"]["virtual"]
 
 
-def test_what_is_refused(workdir):
+def test_invalid_arguments_raise(workdir):
     with pytest.raises(ScriptError, match=r"no script 'none.py'"):
         gt.simulate("none.py")
     (workdir / "train.py").write_text(SCRIPT)

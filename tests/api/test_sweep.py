@@ -1,9 +1,9 @@
-"""`geartrain.sweep`: the same points as on the command line, from values of Python."""
+"""Tests of `geartrain.sweep` called with Python values."""
 
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.report.answer import Line, as_text
+from geartrain.analysis.report.result import Paragraph, as_text
 from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.perf.cluster import load_cluster
 
@@ -17,7 +17,7 @@ def found():
     )
 
 
-def test_points_are_predictions(found):
+def test_sweep_points_match_predict(found):
     assert [dict(point.coords) for point in found.grid.points] == [
         {"links.bandwidth": rate, "ranks": workers} for rate in (1.25e8, 1.25e9) for workers in (2, 4)
     ]
@@ -25,7 +25,7 @@ def test_points_are_predictions(found):
     assert found.grid.points[-1].predictions[0].step_time == alone.step_time
 
 
-def test_it_shows_who_wins_and_what_cannot_be(found):
+def test_report_shows_winners_and_failures(found):
     text = repr(found)
     assert (
         text.startswith("alexnet on ethernet-10g, analytical model") and "single: single trains in one process" in text
@@ -36,8 +36,8 @@ def test_it_shows_who_wins_and_what_cannot_be(found):
     ]
 
 
-def test_sentences_name_arguments_and_commands_keep_their_flags():
-    shown = [Line("give --batch-per-worker"), Line("geartrain compare --batch 8", "code")]
+def test_flags_become_argument_names_except_in_code():
+    shown = [Paragraph("give --batch-per-worker"), Paragraph("geartrain compare --batch 8", "code")]
     assert as_text(shown) == "give batch_per_worker\ngeartrain compare --batch 8"
 
 
@@ -57,7 +57,7 @@ def test_save_and_report(found, tmp_path):
         ({"strategy.periods": [2, 4]}, {}, ConfigurationError, "has an option 'periods'"),
     ],
 )
-def test_what_is_refused(vary, more, error, message):
+def test_invalid_arguments_raise(vary, more, error, message):
     with pytest.raises(error) as caught:
         gt.sweep(vary, **{**ALEXNET, **more})
     assert message in str(caught.value)

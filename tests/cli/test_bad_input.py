@@ -1,4 +1,4 @@
-"""What users get wrong: one message each, the exit code of its kind, and nothing half-written."""
+"""Tests that each user error gives one message, the right exit code, and no partial output."""
 
 import io
 import json
@@ -17,7 +17,7 @@ FAULTS = str(Path(__file__).parents[2] / "examples" / "clusters" / "faults.toml"
 PREDICT = ["predict", "--workload", "alexnet", "--cluster", "ethernet-1g"]
 
 
-def called(capsys, *args):
+def run_cli(capsys, *args):
     with pytest.raises(SystemExit) as left:
         main(args)
     out, err = capsys.readouterr()
@@ -71,8 +71,8 @@ def called(capsys, *args):
         (["emulate", "--cluster", FAULTS, "--ranks", "2", __file__], "which engine emulated does not support"),
     ],
 )
-def test_numbers_beyond_all_bounds_are_refused_at_once(args, words, capsys, workdir):
-    code, out, err = called(capsys, *args)
+def test_out_of_range_numbers_are_rejected_early(args, words, capsys, workdir):
+    code, out, err = run_cli(capsys, *args)
     assert (code, out) == (2, "") and words in err and "Traceback" not in err
     assert os.listdir(workdir) == []
 
@@ -94,11 +94,11 @@ topology = { kind = "star", link = { bandwidth = "1 Gbit/s", latency = "50 us" }
         ("50 us", "1e300 s", "'1e300 s' is too large: a time is zero"),
     ],
 )
-def test_machines_that_cannot_be(old, new, words, capsys, workdir):
+def test_invalid_cluster_file_is_rejected(old, new, words, capsys, workdir):
     (workdir / "c.toml").write_text(CLUSTER)
-    assert called(capsys, "clusters", "c.toml")[0] == 0
+    assert run_cli(capsys, "clusters", "c.toml")[0] == 0
     (workdir / "c.toml").write_text(CLUSTER.replace(old, new))
-    code, out, err = called(capsys, "predict", "--workload", "alexnet", "--cluster", "c.toml")
+    code, out, err = run_cli(capsys, "predict", "--workload", "alexnet", "--cluster", "c.toml")
     assert (code, out) == (2, "") and words in err
 
 
@@ -114,24 +114,24 @@ def fails(self, *args, **kwargs):
 
 
 @pytest.mark.parametrize("method", ["model", "batches", "optimizer", "loss", "__post_init__"])
-def test_a_task_that_fails_before_anything_runs_is_told_with_its_line(method, capsys, workdir):
+def test_task_setup_error_reports_source_line(method, capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    {method} = fails\n")
-    code, out, err = called(capsys, *ONE, "--task", "own.py:Mine")
+    code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine")
     assert (code, out) == (2, "") and 'return {}["no such key"]' in err and "own.py:8" in err and "KeyError" in err
 
 
-def test_a_metric_that_fails_leaves_the_table(capsys, workdir):
+def test_failing_metric_keeps_other_results(capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    metric = fails\n")
-    code, out, err = called(capsys, *ONE, "--task", "own.py:Mine", "--json")
+    code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
     row = json.loads(out)[0]
     assert code == 1 and row["steps"] >= 1 and row["final_loss"] > 0 and row["metric"] is None
     assert 'own.py:8 in fails: return {}["no such key"]' in err
 
 
 @pytest.mark.parametrize("value", ["None", "0.5", '{"accuracy": "high"}'])
-def test_a_metric_that_is_no_number_is_told(value, capsys, workdir):
+def test_non_numeric_metric_is_reported(value, capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    def metric(self, model): return {value}\n")
-    code, out, err = called(capsys, *ONE, "--task", "own.py:Mine", "--json")
+    code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
     assert code == 1 and json.loads(out)[0]["steps"] >= 1
     assert "the metric of task 'failing' returned" in err and "return numbers by name" in err
 
@@ -149,51 +149,51 @@ class Mine(Synchronous):
 """
 
 
-@pytest.mark.parametrize("method", ["cost", "planned", "bind"])
-def test_a_strategy_that_fails_fails_its_cell_alone(method, capsys, workdir):
+@pytest.mark.parametrize("method", ["cost", "resolve_options", "bind"])
+def test_failing_strategy_does_not_affect_other_runs(method, capsys, workdir):
     (workdir / "own.py").write_text(STRATEGY.format(method=method))
-    code, out, err = called(capsys, *DIGITS, "--strategies", "synchronous,own.py:Mine", "--json")
+    code, out, err = run_cli(capsys, *DIGITS, "--strategies", "synchronous,own.py:Mine", "--json")
     assert code == 1 and [row["steps"] for row in json.loads(out)] == [2, 0]
     assert "own.py:10" in err and "ValueError: not like this" in err
 
 
-def test_a_changed_task_does_not_go_on_in_silence(capsys, workdir):
+def test_resume_with_modified_task_file_is_rejected(capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    pass\n")
-    assert called(capsys, *ONE, "--task", "own.py:Mine", "--out", "runs")[0] == 0
-    assert called(capsys, "compare", "--resume", "runs", "--trust")[0] == 0
+    assert run_cli(capsys, *ONE, "--task", "own.py:Mine", "--out", "runs")[0] == 0
+    assert run_cli(capsys, "compare", "--resume", "runs", "--trust")[0] == 0
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    hidden: int = 8\n")
-    code, out, err = called(capsys, "compare", "--resume", "runs", "--trust")
+    code, out, err = run_cli(capsys, "compare", "--resume", "runs", "--trust")
     assert (code, out) == (
         2,
         "",
     ) and "was started with other versions of the files own.py restore them" in err
 
 
-def test_a_damaged_run_is_named_and_the_others_are_shown(capsys, workdir):
-    assert called(capsys, *DIGITS, "--strategies", "synchronous,dear", "--out", "runs")[0] == 0
+def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
+    assert run_cli(capsys, *DIGITS, "--strategies", "synchronous,dear", "--out", "runs")[0] == 0
     path = next(workdir.glob("runs/dear*/run.json"))
     path.write_text(path.read_text().replace('"steps": 2', '"steps": 3'))
     steps = next(workdir.glob("runs/sync*/steps.jsonl"))
     steps.write_text(steps.read_text()[:-20])
-    code, out, err = called(capsys, "report", "runs")
+    code, out, err = run_cli(capsys, "report", "runs")
     assert code == 1 and out == "runs/report.html\n"
     assert "run.json' is damaged" in err and "steps.jsonl' is damaged, cut off or gone" in err
     path.unlink()
     steps.with_name("run.json").write_text("{")
-    code, out, err = called(capsys, "report", "runs", "--out", "other.html")
+    code, out, err = run_cli(capsys, "report", "runs", "--out", "other.html")
     assert code == 2 and "run.json' is not a valid file of a run" in err and not (workdir / "other.html").exists()
 
 
 @pytest.mark.parametrize("name", ["COLUMNS", "LINES", "TERMINAL_WIDTH"])
 @pytest.mark.parametrize("value", ["0", "-1", "abc", "99999999999", ""])
-def test_a_terminal_of_no_size_is_not_believed(name, value, capsys, monkeypatch):
-    whole = called(capsys, "clusters")[1]
+def test_invalid_terminal_size_is_ignored(name, value, capsys, monkeypatch):
+    whole = run_cli(capsys, "clusters")[1]
     monkeypatch.setenv(name, value)
-    assert called(capsys, "clusters")[1] == whole and "ethernet-1g" in whole
-    assert "compare" in called(capsys, "--help")[1]
+    assert run_cli(capsys, "clusters")[1] == whole and "ethernet-1g" in whole
+    assert "compare" in run_cli(capsys, "--help")[1]
 
 
-def test_a_letter_that_cannot_be_shown_is_written_as_its_number(workdir, monkeypatch):
+def test_unencodable_character_is_escaped(workdir, monkeypatch):
     (workdir / "c.toml").write_text(CLUSTER.replace('"s"', '"é"'), encoding="utf-8")
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", out)

@@ -4,18 +4,18 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.analysis.compare.cell import KEYS
+from geartrain.analysis.compare.cell import RESULT_KEYS
 from geartrain.cli import main
 from geartrain.cli.commands import compare
 from geartrain.common.errors import DeadlockError, RankFailed
-from geartrain.perf.trace.log import Blocked
+from geartrain.perf.trace.log import BlockedInterval
 from tests.analysis.compare.fakes import FakeEngine, grid
-from tests.perf.trace.logs import late_rank, rank, record
+from tests.perf.trace.logs import rank, record, straggler_run
 
 BASE = ["compare", "--task", "digits"]
 
 
-def called(capsys, *args):
+def run_cli(capsys, *args):
     with pytest.raises(SystemExit) as left:
         main(args)
     out, err = capsys.readouterr()
@@ -23,17 +23,17 @@ def called(capsys, *args):
 
 
 def test_version(capsys):
-    assert called(capsys, "--version")[:2] == (0, f"geartrain {__version__}\n")
+    assert run_cli(capsys, "--version")[:2] == (0, f"geartrain {__version__}\n")
 
 
 @pytest.mark.parametrize("name", ["strategies", "clusters", "tasks", "workloads"])
 def test_lists_give_a_line_and_a_source_each(name, capsys):
-    code, out, _ = called(capsys, name, "--json")
+    code, out, _ = run_cli(capsys, name, "--json")
     rows = json.loads(out)
     assert code == 0 and rows == sorted(rows, key=lambda row: (row["summary"].startswith("device: "), row["name"]))
     keys = ["name", "summary", "source", *(["effect", "lost worker"] if name == "strategies" else [])]
     assert all(list(row) == keys and all(row.values()) for row in rows)
-    lines = called(capsys, name)[1].splitlines()
+    lines = run_cli(capsys, name)[1].splitlines()
     if name == "strategies":  # their papers are too long for a list
         assert sorted(line.split()[0] for line in lines if line.startswith("  ")) == [row["name"] for row in rows]
     else:
@@ -41,29 +41,29 @@ def test_lists_give_a_line_and_a_source_each(name, capsys):
         assert all(line.strip().startswith("source: ") for line in lines[1::2])
 
 
-def test_the_list_says_what_becomes_of_a_lost_worker(capsys):
-    rows = {row["name"]: row["lost worker"] for row in json.loads(called(capsys, "strategies", "--json")[1])}
+def test_strategy_list_shows_lost_worker_behavior(capsys):
+    rows = {row["name"]: row["lost worker"] for row in json.loads(run_cli(capsys, "strategies", "--json")[1])}
     assert (rows["adpsgd"], rows["synchronous"]) == ("survives", "restarts from checkpoint")
 
 
-def test_devices_stand_below_the_clusters(capsys):
-    lines = called(capsys, "clusters")[1].splitlines()
+def test_cluster_list_includes_devices(capsys):
+    lines = run_cli(capsys, "clusters")[1].splitlines()
     assert [line for line in lines if line.startswith("t4 ")] == [
         f"{'t4':14}  device: 16 GiB at 320 GB/s, fp32 8.1 TFLOP/s, fp16 65 TFLOP/s, 70 W"
     ]
 
 
 def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
-    lines = called(capsys, "clusters", "t4")[1].splitlines()
+    lines = run_cli(capsys, "clusters", "t4")[1].splitlines()
     assert lines[0] == 't4  a device; a cluster file names it: device = "t4"'
     assert lines[1].startswith("source: NVIDIA T4 data sheet")
     assert ["memory_bandwidth", "320", "GB/s"] in [line.split() for line in lines]
-    told = json.loads(called(capsys, "clusters", "t4", "--json")[1])
+    told = json.loads(run_cli(capsys, "clusters", "t4", "--json")[1])
     assert {"key": "memory_bandwidth", "value": "320 GB/s", "origin": None} in told["constants"]
 
 
-def test_workload_tells_its_size(capsys):
-    assert "25,557,032 parameters" in called(capsys, "workloads")[1]
+def test_workload_list_shows_parameter_count(capsys):
+    assert "25,557,032 parameters" in run_cli(capsys, "workloads")[1]
 
 
 @pytest.mark.parametrize(
@@ -104,54 +104,54 @@ def test_workload_tells_its_size(capsys):
         (["simulate", "--trace", "/", __file__], "it is a folder"),
     ],
 )
-def test_what_the_user_got_wrong_is_one_message(args, words, capsys):
-    code, out, err = called(capsys, *args)
+def test_user_error_prints_one_message(args, words, capsys):
+    code, out, err = run_cli(capsys, *args)
     assert code == 2
     assert words in " ".join(err.split())
     assert "Traceback" not in err and out == ""
 
 
-def test_fewer_devices_than_workers_are_refused(capsys, workdir):
+def test_too_few_devices_are_rejected(capsys, workdir):
     preset = resources.files("geartrain.perf.cluster") / "presets" / "ethernet-1g.toml"
     (workdir / "two.toml").write_text(preset.read_text().replace('count = "any"', "count = 2"))
-    code, out, err = called(capsys, *BASE, "--cluster", "two.toml", "--ranks", "2,3", "--strategies", "synchronous")
+    code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--ranks", "2,3", "--strategies", "synchronous")
     assert code == 2 and "3 workers need 3 devices" in err and out == ""
 
 
 @pytest.mark.parametrize(("args", "code"), [(["--nonsense"], 2), (["compare", "--nonsense"], 2), (["nonsense"], 2)])
-def test_unknown_words_are_refused(args, code, capsys):
-    left, _, err = called(capsys, *args)
+def test_unknown_commands_and_flags_are_rejected(args, code, capsys):
+    left, _, err = run_cli(capsys, *args)
     assert left == code and "No such" in err
 
 
 @pytest.fixture
 def faked(monkeypatch):
-    """The fake grid instead of what the flags ask for; the test may give its engine trouble."""
+    """Make `compare` run a fake grid, and return its engine so that tests can inject failures."""
     engine = FakeEngine()
-    monkeypatch.setattr(compare, "build", lambda asked: grid(engine=engine, out=asked.out))
+    monkeypatch.setattr(compare, "grid_from_options", lambda asked: grid(engine=engine, out=asked.out))
     return engine
 
 
 def test_compare_prints_a_table_and_a_verdict(faked, capsys):
-    code, out, _ = called(capsys, *BASE)
+    code, out, _ = run_cli(capsys, *BASE)
     assert code == 0
     assert out.startswith("nothing on ethernet-1g, simulated")
     assert out.rstrip().endswith("(its busiest rank sends 1 kB a step instead of 4 kB).")
 
 
 def test_compare_json_is_a_list_of_cells(faked, capsys):
-    code, out, _ = called(capsys, *BASE, "--json")
+    code, out, _ = run_cli(capsys, *BASE, "--json")
     rows = json.loads(out)
-    assert code == 0 and [list(row) for row in rows] == [list(KEYS)] * 2
+    assert code == 0 and [list(row) for row in rows] == [list(RESULT_KEYS)] * 2
 
 
-def test_a_failed_cell_makes_the_exit_code(faked, capsys):
+def test_failed_run_sets_exit_code(faked, capsys):
     def trouble(main, workers, run):
         if main.strategy.time == 2.0:
             raise DeadlockError("no rank can continue")
 
     faked.trouble = trouble
-    code, out, err = called(capsys, *BASE, "--json")
+    code, out, err = run_cli(capsys, *BASE, "--json")
     assert code == 1
     assert [row["step_time"] for row in json.loads(out)] == [1.0, None]
     assert "no rank can continue" in err
@@ -163,14 +163,14 @@ def test_ctrl_c_writes_what_was_measured(faked, capsys, tmp_path):
             raise KeyboardInterrupt
 
     faked.trouble = trouble
-    code, out, _ = called(capsys, *BASE, "--out", str(tmp_path), "--json")
+    code, out, _ = run_cli(capsys, *BASE, "--out", str(tmp_path), "--json")
     assert code == 130
     assert len(json.loads(out)) == len(json.loads((tmp_path / "compare.json").read_text())) == 1
 
 
 @pytest.fixture
 def script(tmp_path, monkeypatch):
-    """A script's path, and a launcher that prints, then hands back or raises what the test puts into `given`."""
+    """Return a script path and a dict that sets the fake launcher's result or error and records its arguments."""
     path = tmp_path / "script.py"
     path.write_text("")
     given = {}
@@ -180,7 +180,7 @@ def script(tmp_path, monkeypatch):
         print("the script's output")
         if "error" in given:
             raise given["error"]
-        return given.get("record") or late_rank()
+        return given.get("record") or straggler_run()
 
     monkeypatch.setattr("geartrain.engines.real.engine.launch_script", launch)
     return str(path), given
@@ -188,7 +188,7 @@ def script(tmp_path, monkeypatch):
 
 def test_run_ends_with_a_summary(script, capsys):
     path, given = script
-    code, out, _ = called(capsys, "run", "--ranks", "2", path)
+    code, out, _ = run_cli(capsys, "run", "--ranks", "2", path)
     lines = [line.rstrip() for line in out.splitlines()]
     assert code == 0 and given["ranks"] == 2
     assert lines[0] == "the script's output"
@@ -196,16 +196,16 @@ def test_run_ends_with_a_summary(script, capsys):
     assert lines[-1].startswith("Slowest is rank 1: 10 s, 70% of it computing")
 
 
-def test_what_follows_the_script_is_its_own(script, capsys):
+def test_arguments_after_script_are_passed_through(script, capsys):
     path, given = script
     rest = ["--ranks", "7", "--json", "--", "-x", "--trace=a", "b c"]
-    assert called(capsys, "run", "--ranks", "3", path, *rest)[0] == 0
+    assert run_cli(capsys, "run", "--ranks", "3", path, *rest)[0] == 0
     assert given == {"args": rest, "ranks": 3, "patience": 8.0, "max_restarts": 0}
 
 
-def test_json_stands_alone_on_standard_output(script, capfd):
+def test_json_mode_redirects_script_output_to_stderr(script, capfd):
     path, _ = script
-    code, out, err = called(capfd, "run", "--json", path)
+    code, out, err = run_cli(capfd, "run", "--json", path)
     summary = json.loads(out)
     assert code == 0 and summary["time"] == 10.0 and len(summary["ranks"]) == 2
     assert "the script's output" in err
@@ -213,23 +213,23 @@ def test_json_stands_alone_on_standard_output(script, capfd):
 
 def test_trace_is_written_where_asked(script, capsys, tmp_path):
     path, _ = script
-    assert called(capsys, "run", "--trace", str(tmp_path / "t.json"), path)[0] == 0
+    assert run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)[0] == 0
     assert json.loads((tmp_path / "t.json").read_text())["traceEvents"]
 
 
-def test_an_interrupted_script_ends_with_what_there_is(script, capsys, tmp_path):
+def test_interrupted_script_reports_partial_results(script, capsys, tmp_path):
     path, given = script
-    given["record"] = record(rank(0, blocked=[Blocked(0.0, 1.0, None, "", "sleep")]))
+    given["record"] = record(rank(0, blocked=[BlockedInterval(0.0, 1.0, None, "", "sleep")]))
     given["record"].interrupted = "SIGINT"
-    code, out, err = called(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
+    code, out, err = run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
     assert code == 130 and "Slowest is rank 0" in out and "SIGINT" in err
     assert (tmp_path / "t.json").exists()
 
 
-def test_a_failed_rank_is_one_message(script, capsys):
+def test_failed_rank_prints_one_message(script, capsys):
     path, given = script
     given["error"] = RankFailed("rank 1 raised ValueError: [red]no[/red]", rank=1)
-    code, _, err = called(capsys, "run", path)
+    code, _, err = run_cli(capsys, "run", path)
     assert code == 1
     assert err.strip() == "RankFailed: rank 1 raised ValueError: [red]no[/red]"
 
@@ -237,7 +237,7 @@ def test_a_failed_rank_is_one_message(script, capsys):
 def test_a_failed_run_leaves_its_trace(script, capsys, tmp_path):
     path, given = script
     given["error"] = RankFailed("rank 1 was killed", rank=1)
-    given["error"].record = late_rank()
-    code, out, err = called(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
+    given["error"].record = straggler_run()
+    code, out, err = run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
     assert code == 1 and out == "the script's output\n" and "rank 1 was killed" in err
     assert json.loads((tmp_path / "t.json").read_text())["traceEvents"]

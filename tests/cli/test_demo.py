@@ -11,7 +11,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 @pytest.mark.slow
 @pytest.mark.multi
 @pytest.mark.timeout(400)
-def test_demo_ends_with_who_wins(workdir):
+def test_demo_prints_verdict_and_writes_report(workdir):
     done = subprocess.run([sys.executable, EXAMPLES / "demo.py"], capture_output=True, text=True, cwd=workdir)
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
@@ -22,7 +22,7 @@ def test_demo_ends_with_who_wins(workdir):
 
 @pytest.mark.slow
 @pytest.mark.multi
-def test_a_plan_is_worth_more_than_plain_training():
+def test_planned_run_beats_synchronous():
     done = subprocess.run([sys.executable, EXAMPLES / "plan.py"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"^Run\(.*\): 1\.\d+ times as fast as synchronous", done.stdout.splitlines()[-1])

@@ -1,4 +1,4 @@
-"""The whole command line: a new verb or flag is a decision, and this list is where it is taken."""
+"""Pins the list of commands and flags, so that adding one is a deliberate decision."""
 
 import os
 import subprocess
@@ -125,7 +125,7 @@ def test_commands_and_flags():
     assert {"": flags(group), **{name: flags(command) for name, command in group.commands.items()}} == FLAGS
 
 
-def test_every_flag_and_command_says_what_it_does():
+def test_every_flag_and_command_has_help():
     group = typer.main.get_command(app)
     for command in [group, *group.commands.values()]:
         assert command.help

@@ -1,4 +1,4 @@
-"""`geartrain plan` from the command line to a run of what it prints."""
+"""Tests of `geartrain plan`, including running the plans that it prints."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from geartrain.cli import main
 
 
 def run(words, capsys):
-    """(exit code, standard output)."""
+    """Run the CLI and return the exit code and captured output."""
     try:
         main(words)
         code = 0
@@ -22,7 +22,7 @@ def run(words, capsys):
     return code, capsys.readouterr()
 
 
-def test_a_plan_for_digits_runs_as_it_is(tmp_path, capsys):
+def test_saved_plan_runs_unchanged(tmp_path, capsys):
     given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--ranks", "2", "--batch", "1024"]
     code, told = run([*given, "--out", str(tmp_path / "plan"), "--json"], capsys)
     assert code == 0
@@ -45,7 +45,7 @@ def test_a_plan_for_digits_runs_as_it_is(tmp_path, capsys):
 
 
 @pytest.mark.multi
-def test_the_program_of_a_task_trains(tmp_path, capsys):
+def test_generated_python_script_trains(tmp_path, capsys):
     given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--ranks", "2", "--batch", "1024"]
     assert run([*given, "--compute", "measured", "--out", str(tmp_path)], capsys)[0] == 0
     done = subprocess.run([sys.executable, str(tmp_path / "plan.py")], capture_output=True, text=True)
@@ -54,7 +54,7 @@ def test_the_program_of_a_task_trains(tmp_path, capsys):
     assert re.search(r" \d\.\d{4} +0\.[5-9]\d{3} ", done.stdout)  # loss and accuracy
 
 
-def test_words(capsys, monkeypatch):
+def test_text_output_includes_toml_and_python(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
     code, told = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2"], capsys)
     assert code == 0
@@ -74,7 +74,7 @@ def test_words(capsys, monkeypatch):
         (["--task", "digits", "--statistics", "nowhere"], "there is no comparison to resume"),
     ],
 )
-def test_what_cannot_be(words, message, capsys):
+def test_invalid_request_exits_with_code_2(words, message, capsys):
     code, told = run(["plan", *words], capsys)
     assert code == 2
     assert message in told.err

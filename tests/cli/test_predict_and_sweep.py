@@ -1,16 +1,16 @@
-"""`geartrain predict` and `geartrain sweep` as a user sees them: exit codes, JSON, what is refused."""
+"""Tests of the exit codes, output and validation of `geartrain predict` and `geartrain sweep`."""
 
 import json
 
 import pytest
 
-from geartrain.analysis.predict.answers import answer
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.predictions import predict_one
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.cli import main
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import parse_compute
-from geartrain.perf.workload.choices import with_skew
-from geartrain.perf.workload.spec import Kernel, Layer, Lookup, Workload
+from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
+from geartrain.perf.workload.transforms import with_skew
 from geartrain.strategies import parse
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")
@@ -63,22 +63,22 @@ def test_predict_text(run):
     assert "synchronous on ethernet-10g with 2 worker(s): network bandwidth: " in out
 
 
-def test_skew_that_no_price_knows_is_told_once():
-    lookup = Lookup(rows=1000, width=4, per_sample=10.0, skew=1.2)
+def test_unmodeled_lookup_skew_is_noted_once():
+    lookup = EmbeddingLookup(rows=1000, width=4, per_sample=10.0, skew=1.2)
     kernel = Kernel("aten.embedding.default", (((0, 10),),), ("int64",), (0, 0), (0, 160.0), lookup=lookup)
     layer = Layer(name="table", num_kernels=1, forward_bytes=160.0, forward_kernels=(kernel,))
     workload = Workload(name="skewed", source="chosen", layers=(layer,))
 
     def notes(compute, workload=workload):
-        question = Question(
+        question = RunSpec(
             workload=workload,
             cluster=load_cluster("ethernet-10g"),
             strategy=parse("single"),
             ranks=1,
             batch=8,
-            model=parse_compute(compute),
+            compute_model=parse_compute(compute),
         )
-        return [note for note in answer(question).notes if "skew" in note]
+        return [note for note in predict_one(question).notes if "skew" in note]
 
     assert notes("roofline") == [
         "the skew of look-ups has no effect: roofline knows no cache, as --compute profile:v100 does"
@@ -86,7 +86,7 @@ def test_skew_that_no_price_knows_is_told_once():
     assert notes("profile:v100") == notes("roofline", with_skew(workload, 0.0)) == []
 
 
-def test_predict_tells_simulated_from_closed_form(run):
+def test_predict_labels_simulated_and_analytical_results(run):
     _, closed, _ = run("predict", *DIGITS, "--ranks", "2", "--json")
     _, simulated, _ = run("predict", *DIGITS, "--ranks", "2", "--simulate", "--json")
     one, other = (json.loads(text)["predictions"][0] for text in (closed, simulated))
@@ -94,14 +94,14 @@ def test_predict_tells_simulated_from_closed_form(run):
     assert other["step_time"] == pytest.approx(one["step_time"], rel=0.02)
 
 
-def test_a_cell_that_cannot_be_is_told_and_the_others_go_on(run):
+def test_infeasible_run_is_reported_and_others_continue(run):
     code, out, _ = run("predict", *DIGITS, "--ranks", "1,2", "--strategies", "single", "--json")
     told = json.loads(out)
     assert (code, len(told["predictions"]), len(told["failed"])) == (1, 1, 1)
     assert told["failed"][0]["ranks"] == 2 and "trains in one process" in told["failed"][0]["error"]
 
 
-def test_a_run_that_does_not_fit_is_code_1(run, tmp_path):
+def test_out_of_memory_prediction_exits_with_code_1(run, tmp_path):
     small = tmp_path / "small.toml"
     small.write_text(SMALL)
     code, out, _ = run("predict", "--task", "digits", "--cluster", str(small), "--ranks", "1")
@@ -124,12 +124,12 @@ def test_a_run_that_does_not_fit_is_code_1(run, tmp_path):
         (("--task", "digits", "--cluster", "ethernet-10"), "ethernet-10g"),
     ],
 )
-def test_what_predict_refuses(run, words, message):
+def test_predict_rejects_invalid_options(run, words, message):
     code, _, err = run("predict", *words)
     assert (code, message in err) == (2, True), err
 
 
-def test_sweep_writes_its_files_and_says_who_wins(run, tmp_path):
+def test_sweep_writes_files_and_prints_winner(run, tmp_path):
     names = "synchronous,parameter_server:servers=2,dear"
     words = ("sweep", *DIGITS, "--strategies", names, "--vary", "links.bandwidth=1Mbit/s..100Gbit/s:6", "--ranks", "4")
     code, out, err = run(*words, "--out", str(tmp_path / "out"))
@@ -141,7 +141,7 @@ def test_sweep_writes_its_files_and_says_who_wins(run, tmp_path):
     assert any(line.startswith("Fastest") for line in out.splitlines())
 
 
-def test_sweep_json_and_a_strategy_that_cannot(run):
+def test_sweep_fails_only_if_a_point_has_no_feasible_strategy(run):
     code, out, _ = run("sweep", *DIGITS, "--strategies", "single,synchronous", "--vary", "ranks=1..4", "--json")
     told = json.loads(out)
     assert code == 0  # some strategy could be predicted at every point
@@ -163,6 +163,6 @@ def test_sweep_json_and_a_strategy_that_cannot(run):
         (("--vary", "ranks=2..4", "--cluster", "ethernet-1g,ethernet-10g"), "takes one --cluster"),
     ],
 )
-def test_what_sweep_refuses(run, words, message):
+def test_sweep_rejects_invalid_options(run, words, message):
     code, _, err = run("sweep", *DIGITS, *words)
     assert (code, message in err) == (2, True), err

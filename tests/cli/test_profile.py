@@ -1,16 +1,16 @@
-"""`geartrain calibrate --profile`: refusals, and a trace that becomes a profile which prices work."""
+"""Tests of option validation and trace import in `geartrain calibrate --profile`."""
 
 import json
 
 import pytest
 
 from geartrain.cli import main
-from geartrain.perf.compute.compute import Work, parse_compute
-from tests.analysis.calibration.test_trace_import import BY_HAND, DEVICE
+from geartrain.perf.compute.compute import OpCost, parse_compute
+from tests.analysis.calibration.test_trace_import import DEVICE, GPU_EVENTS
 
 
 def run(capsys, *args):
-    """(exit code, standard output, standard error)."""
+    """Run `geartrain calibrate` and return the exit code, stdout and stderr."""
     with pytest.raises(SystemExit) as done:
         main(["calibrate", *map(str, args)])
     out, err = capsys.readouterr()
@@ -20,7 +20,7 @@ def run(capsys, *args):
 @pytest.fixture
 def trace(tmp_path):
     path = tmp_path / "trace.json"
-    path.write_text(json.dumps({"traceEvents": BY_HAND}))
+    path.write_text(json.dumps({"traceEvents": GPU_EVENTS}))
     return path
 
 
@@ -31,8 +31,8 @@ def test_a_trace_becomes_a_profile(tmp_path, trace, capsys):
     told = json.loads(text)
     assert told["name"] == "traced" and told["queued"]
     model = parse_compute(f"profile:{out}")
-    # The one addition of the trace: 3 KiB in 12 us, after 20 us between, 10 before and a launch of 4.
-    launch = model.launches(Work("aten.add.Tensor", 256.0, 3072.0, key=("aten.add.Tensor", (), ())), DEVICE)[0]
+    # The trace's only add moves 3 KiB in 12 us. Host overheads: 20 us between ops, 10 us before launch, 4 us to launch.
+    launch = model.launches(OpCost("aten.add.Tensor", 256.0, 3072.0, key=("aten.add.Tensor", (), ())), DEVICE)[0]
     assert (launch.host, launch.device) == (pytest.approx(34e-6), pytest.approx(12e-6))
     again = run(capsys, "--profile", out, "--trace", trace, "--device", "h100-sxm5")
     assert again[0] == 2 and "--overwrite" in again[2]
@@ -53,7 +53,7 @@ def test_a_trace_becomes_a_profile(tmp_path, trace, capsys):
         (["--profile", "here.json", "--trace", "trace.json"], "--trace and --device need each other"),
     ],
 )
-def test_refusals(args, message, tmp_path, monkeypatch, capsys):
+def test_invalid_options_are_rejected(args, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     code, text, told = run(capsys, *args)
     assert code == 2 and text == "" and message in told

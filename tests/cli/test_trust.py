@@ -1,4 +1,4 @@
-"""A grid that goes on runs a Python file that its folder names only with --trust."""
+"""Tests that resuming runs a Python file named in the saved options only with `--trust`."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def run(*words):
     return ended.value.code
 
 
-def test_a_folder_names_a_python_file(tmp_path, capfd):
+def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
     mine, folder = tmp_path / "mine.py", tmp_path / "runs"
     mine.write_text(
         "from pathlib import Path\nfrom geartrain.strategies import Single\n"
@@ -21,7 +21,7 @@ def test_a_folder_names_a_python_file(tmp_path, capfd):
     )
     options = ("--task", "digits", "--strategies", f"{mine}:Mine", "--ranks", 1, "--steps", 1)
     assert run(*options, "--out", folder) == 0
-    loader._module.cache_clear()  # as in another process
+    loader._load_module.cache_clear()  # as in another process
     assert run("--resume", folder) == 2
     error = capfd.readouterr().err
     assert "mine.py would be run because a file that was read names it" in error and "Traceback" not in error

@@ -1,4 +1,4 @@
-"""`geartrain validate`: sections by name, one tiny cell all the way through, and what is refused."""
+"""Tests of `geartrain validate`: section selection, one small end-to-end case, and invalid options."""
 
 import json
 from pathlib import Path
@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from geartrain.cli import main
-from geartrain.cli.commands.validate import chosen
+from geartrain.cli.commands.validate import parse_only_flag
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.trace.files import RUN, STEPS, TRACE
+from geartrain.perf.trace.files import RUN_FILE, STEPS_FILE, TRACE_FILE
 
 GRID = """
 [trust]
@@ -50,16 +50,16 @@ def validate(*args):
     return left.value.code
 
 
-def test_names_choose_sections_and_papers():
-    assert chosen(None) == (("network", "published", "emulated", "real"), ())
-    assert chosen("emulated, network") == (("network", "emulated"), ())
-    assert chosen("hw-scaling,universal-perf") == (("published",), ("hw-scaling", "universal-perf"))
-    assert chosen("hw-scaling,published") == (("published",), ("hw-scaling",))
+def test_only_flag_selects_sections_and_papers():
+    assert parse_only_flag(None) == (("network", "published", "emulated", "real"), ())
+    assert parse_only_flag("emulated, network") == (("network", "emulated"), ())
+    assert parse_only_flag("hw-scaling,universal-perf") == (("published",), ("hw-scaling", "universal-perf"))
+    assert parse_only_flag("hw-scaling,published") == (("published",), ("hw-scaling",))
     with pytest.raises(ConfigurationError, match="empty name"):
-        chosen("network,,")
+        parse_only_flag("network,,")
 
 
-def test_the_network_alone(capsys, tmp_path):
+def test_network_section_runs_alone(capsys, tmp_path):
     assert validate("--quick", "--only", "network", "--out", tmp_path, "--json") == 0
     printed = json.loads(capsys.readouterr().out)
     assert list(printed["sections"]) == ["network"] and printed["missed"] == 0
@@ -77,20 +77,20 @@ def test_the_network_alone(capsys, tmp_path):
         (["--out", "a", "--resume", "b"], "two folders"),
     ],
 )
-def test_what_cannot_be_is_refused(args, says, capsys, workdir):
+def test_invalid_options_are_rejected(args, says, capsys, workdir):
     assert validate(*args) == 2
     assert says in " ".join(capsys.readouterr().err.split())
     assert list(Path().iterdir()) == []
 
 
-def test_nothing_checked_is_no_success(monkeypatch, capsys, tmp_path, files):
-    monkeypatch.setattr("geartrain.analysis.validation.runs.check_possible", lambda engine: "no rights")
+def test_checking_nothing_exits_with_code_2(monkeypatch, capsys, tmp_path, files):
+    monkeypatch.setattr("geartrain.analysis.validation.runs.unavailable_reason", lambda engine: "no rights")
     assert validate("--quick", "--only", "emulated", "--files", files) == 2
     assert "nothing was checked" in capsys.readouterr().err
     assert validate("--quick", "--only", "emulated,network", "--files", files) == 0
 
 
-def test_only_a_validation_can_be_gone_on_with(capsys, tmp_path):
+def test_resume_requires_existing_validation(capsys, tmp_path):
     assert validate("--quick", "--only", "network", "--resume", tmp_path) == 2
     assert "there is no validation to resume" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
@@ -98,7 +98,7 @@ def test_only_a_validation_can_be_gone_on_with(capsys, tmp_path):
 
 @pytest.mark.emu
 @pytest.mark.xdist_group("processes")
-def test_a_tiny_cell_all_the_way_through(capsys, tmp_path, files):
+def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
     out = tmp_path / "out"
     assert validate("--quick", "--only", "emulated", "--files", files, "--out", out, "--json") == 0
     captured = capsys.readouterr()
@@ -109,8 +109,8 @@ def test_a_tiny_cell_all_the_way_through(capsys, tmp_path, files):
     parts = ("compute", "exposed_communication", "wait")
     for kind in ("simulated", "measured"):
         assert 0 < sum(cell[kind][part] for part in parts) <= cell[kind]["step_time"] * (1 + 1e-9)
-        assert {path.name for path in (out / cell["folders"][kind]).iterdir()} == {RUN, STEPS, TRACE}
-    # A ring of two sends half the gradients, twice, over each wire.
+        assert {path.name for path in (out / cell["folders"][kind]).iterdir()} == {RUN_FILE, STEPS_FILE, TRACE_FILE}
+    # A two-rank ring sends half the gradients twice over each link.
     assert cell["bandwidth_term"] == pytest.approx(4 * 38_282 / (100e6 / 8 * 1448 / 1538), rel=1e-6)
     assert 0 < cell["small_collective"] < 1 and 0 < cell["host_busy"] <= 1
     assert [bar["met"] for bar in printed["sections"]["emulated"]["details"]["thresholds"]] == [True] * 5
@@ -125,7 +125,7 @@ def test_a_tiny_cell_all_the_way_through(capsys, tmp_path, files):
 @pytest.mark.slow
 @pytest.mark.emu
 @pytest.mark.xdist_group("processes")
-def test_a_missed_bar_is_an_exit_code(capsys, files):
+def test_missed_threshold_exits_with_code_1(capsys, files):
     strict = GRID.replace("factor = 0.001", "factor = 1e9")
     (files / "emulated-grid.toml").write_text(strict)
     assert validate("--quick", "--only", "emulated", "--files", files) == 1

@@ -1,13 +1,13 @@
-"""What is worked out once: the same for the same question, and nothing forgotten that matters."""
+"""Tests that cached results are reused for identical inputs and never for different ones."""
 
 from geartrain.common.cache import Memo, Same
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_collective
-from geartrain.perf.compute.compute import Constant, Measured, step_times
-from geartrain.perf.compute.table import Table
-from geartrain.perf.step_cost import Traffic, summed
+from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.perf.compute.compute import ConstantCompute, MeasuredCompute, step_times
+from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.step_cost import Traffic, sum_traffic
 from geartrain.perf.workload.spec import Layer, Workload
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -18,7 +18,7 @@ def workload(name):
     return Workload(name=name, source="chosen", layers=(Layer(name="a", forward_flop=1.0),))
 
 
-def test_a_memo_makes_each_value_once_until_it_is_full():
+def test_memo_computes_once_until_full():
     made = []
     memo = Memo[int](2)
 
@@ -26,41 +26,41 @@ def test_a_memo_makes_each_value_once_until_it_is_full():
         return memo.get(key, lambda: made.append(key) or len(made))
 
     assert [get("a"), get("b"), get("a")] == [1, 2, 1]
-    assert [get("c"), get("a")] == [3, 4]  # the third one made it forget
+    assert [get("c"), get("a")] == [3, 4]  # the third key cleared the cache
 
 
-def test_the_same_is_not_what_is_equal():
-    one, other = Constant(1.0), Constant(1.0)
+def test_identity_key_distinguishes_equal_objects():
+    one, other = ConstantCompute(1.0), ConstantCompute(1.0)
     assert one == other
     assert Same(one) == Same(one) != Same(other)
 
 
-def test_a_step_is_priced_once_for_a_model_and_for_each_model_that_counts():
-    first, second = (Measured(Table("here", "today", 1, "empty", {})) for _ in range(2))
+def test_step_times_are_cached_per_compute_model():
+    first, second = (MeasuredCompute(TimingTable("here", "today", 1, "empty", {})) for _ in range(2))
     assert step_times(workload("w"), DEVICE, 3, first) is step_times(workload("w"), DEVICE, 3, first)
     assert step_times(workload("w"), DEVICE, 3, first) == step_times(workload("w"), DEVICE, 3, second)
-    assert first.report()[1] == second.report()[1]  # what is not in the table is counted by both
+    assert first.report()[1] == second.report()[1]  # both count the ops missing from the table
 
 
-def test_equal_collectives_of_a_placement_are_one_and_others_are_not():
+def test_collective_costs_are_cached_per_placement_and_arguments():
     place = Placement(CLUSTER, 4)
-    found = native_collective(place, "all_reduce", 4000, 4)
-    assert native_collective(place, "all_reduce", 4000, 4) is found
-    assert native_collective(place, "all_reduce", 8000, 4) != found
-    assert native_collective(place, "all_gather", 4000, 4) != found
-    assert native_collective(place, "all_reduce", 4000, 4, ranks=(0, 1)) != found
-    assert native_collective(Placement(CLUSTER, 4), "all_reduce", 4000, 4) == found
+    found = native_collective_cost(place, "all_reduce", 4000, 4)
+    assert native_collective_cost(place, "all_reduce", 4000, 4) is found
+    assert native_collective_cost(place, "all_reduce", 8000, 4) != found
+    assert native_collective_cost(place, "all_gather", 4000, 4) != found
+    assert native_collective_cost(place, "all_reduce", 4000, 4, ranks=(0, 1)) != found
+    assert native_collective_cost(Placement(CLUSTER, 4), "all_reduce", 4000, 4) == found
 
 
 def test_traffic_of_repeated_exchanges_is_exact():
     part = (Traffic(nbytes=3, messages=1), Traffic(nbytes=10**15 + 1, messages=2))
     other = (Traffic(nbytes=1, messages=0), Traffic())
-    sent = summed([part, other, part, part], 2)
+    sent = sum_traffic([part, other, part, part], 2)
     assert sent == (Traffic(nbytes=10, messages=3), Traffic(nbytes=3 * 10**15 + 3, messages=6))
-    assert summed([], 2) == (Traffic(), Traffic())
+    assert sum_traffic([], 2) == (Traffic(), Traffic())
 
 
-def test_unlike_workers_are_those_of_another_speed():
+def test_distinct_ranks_has_one_rank_per_speed():
     slow = Overrides(nodes=(NodeOverride(node=2, speed=0.5), NodeOverride(node=3, speed=0.5)))
-    assert Placement(CLUSTER, 5).unlike == (0,)
-    assert Placement(CLUSTER.model_copy(update={"overrides": slow}), 5).unlike == (0, 2)
+    assert Placement(CLUSTER, 5).distinct_ranks == (0,)
+    assert Placement(CLUSTER.model_copy(update={"overrides": slow}), 5).distinct_ranks == (0, 2)

@@ -1,17 +1,17 @@
-"""What a machine has is asked before anything is allocated or started."""
+"""Tests of the memory, thread and range checks that run before anything is allocated."""
 
 import pytest
 
 from geartrain.common import resource_limits
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.resource_limits import MOST_RANKS, check_memory, check_ranks, check_whole, free_memory
+from geartrain.common.resource_limits import MAX_RANKS, check_int_range, check_memory, check_ranks, free_memory
 
 
-def test_a_machine_tells_its_free_memory():
+def test_free_memory_is_plausible():
     assert 10**7 < free_memory() < 2**50
 
 
-def test_more_memory_than_there_is_is_refused_with_both_numbers(monkeypatch):
+def test_memory_error_reports_required_and_free(monkeypatch):
     monkeypatch.setattr(resource_limits, "free_memory", lambda: 2**30)
     check_memory(2**30, "a model", "take a smaller one")
     with pytest.raises(ConfigurationError, match=r"need at least 1.5 GiB .* has 1 GiB free.\n  take a smaller one"):
@@ -21,7 +21,7 @@ def test_more_memory_than_there_is_is_refused_with_both_numbers(monkeypatch):
 @pytest.mark.parametrize(
     ("count", "simulated", "words"), [(3000, False, "18,000 threads"), (9000, True, "9,000 threads")]
 )
-def test_ranks_that_cannot_be_started_are_refused(count, simulated, words, monkeypatch):
+def test_too_many_ranks_raise(count, simulated, words, monkeypatch):
     monkeypatch.setattr(resource_limits, "_thread_limits", lambda: iter([8000]))
     monkeypatch.setattr(resource_limits, "free_memory", lambda: None)
     check_ranks(1000, simulated=simulated)
@@ -29,8 +29,8 @@ def test_ranks_that_cannot_be_started_are_refused(count, simulated, words, monke
         check_ranks(count, simulated=simulated)
 
 
-def test_groups_of_processes_have_limits_of_their_own(monkeypatch):
-    """A container: half a GiB is used of one, a quarter of it for copies of files that can go."""
+def test_free_memory_respects_cgroup_limits(monkeypatch):
+    """Simulates a container with a 1 GiB limit and 0.5 GiB in use, partly for reclaimable page cache."""
     told = {
         "/proc/meminfo": ["MemTotal: 99999999 kB", "MemAvailable: 8388608 kB"],
         "/proc/self/cgroup": ["0::/user/job"],
@@ -39,16 +39,16 @@ def test_groups_of_processes_have_limits_of_their_own(monkeypatch):
         "/sys/fs/cgroup/user/memory.current": [str(2**29)],
         "/sys/fs/cgroup/user/memory.stat": ["anon 5", f"inactive_file {2**28}"],
     }
-    monkeypatch.setattr(resource_limits, "_lines", lambda path: told.get(str(path), []))
+    monkeypatch.setattr(resource_limits, "_read_lines", lambda path: told.get(str(path), []))
     assert free_memory() == 2**30 - 2**29 + 2**28
     told["/proc/self/cgroup"] = []
     assert free_memory() == 2**33
 
 
-def test_whole_numbers_have_a_range():
-    check_whole("--steps", 5)
+def test_out_of_range_integers_raise():
+    check_int_range("--steps", 5)
     for value in (0, -1, 2**31, 10**30):
         with pytest.raises(ConfigurationError, match=r"--steps -?\d+: give an integer from 1 to 2,147,483,647"):
-            check_whole("--steps", value)
+            check_int_range("--steps", value)
     with pytest.raises(ConfigurationError, match="131,072"):
-        check_ranks(MOST_RANKS + 1, simulated=True)
+        check_ranks(MAX_RANKS + 1, simulated=True)

@@ -1,4 +1,4 @@
-"""Units: what is read, what is refused and with which words, and that exact text reads back."""
+"""Tests of unit parsing, error messages and exact round trips."""
 
 import math
 
@@ -10,10 +10,10 @@ from geartrain.common import units
 from geartrain.common.errors import UnitError
 
 
-def accepted(quantity):
-    """Zero, and what is neither too small nor too large."""
+def valid_values(quantity):
+    """Return a Hypothesis strategy for zero and the values in a quantity's range."""
     kind = units.QUANTITIES[quantity]
-    return st.just(0.0) | st.floats(min_value=kind.least, max_value=kind.most)
+    return st.just(0.0) | st.floats(min_value=kind.min_value, max_value=kind.max_value)
 
 
 @pytest.mark.parametrize(
@@ -31,8 +31,8 @@ def accepted(quantity):
         (" 2.5e-1 kB/s ", 250),
     ],
 )
-def test_rates(text, value):
-    assert units.parse_rate(text) == value
+def test_parse_bandwidth(text, value):
+    assert units.parse_bandwidth(text) == value
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_rates(text, value):
         ("1 h", 3600),
     ],
 )
-def test_times(text, value):
+def test_parse_time(text, value):
     assert units.parse_time(text) == value
 
 
@@ -55,20 +55,20 @@ def test_times(text, value):
     ("text", "value"),
     [("80 GiB", 80 * 2**30), ("80 GB", 80 * 10**9), ("1500 B", 1500), ("1.5 KiB", 1536), ("12 bit", 2), (".5 kB", 500)],
 )
-def test_sizes_are_whole_bytes(text, value):
+def test_parse_size_returns_integer_bytes(text, value):
     assert units.parse_size(text) == value
     assert isinstance(units.parse_size(text), int)
 
 
-def test_compute():
+def test_parse_flops_and_flop():
     assert units.parse_flops("312 TFLOP/s") == 312e12
     assert units.parse_flop("6 GFLOP") == 6e9
 
 
 @pytest.mark.parametrize("bare", [25, 25.0, "25", " 25 ", "1e9"])
-def test_a_bare_number_is_refused(bare):
+def test_number_without_unit_raises(bare):
     with pytest.raises(UnitError) as caught:
-        units.parse_rate(bare)
+        units.parse_bandwidth(bare)
     assert str(caught.value) == (
         f'{bare!r} is a bare number: which unit? Write a rate as text with a unit, like "25 Gbit/s"; case matters.'
     )
@@ -77,10 +77,10 @@ def test_a_bare_number_is_refused(bare):
 @pytest.mark.parametrize(
     ("parse", "text", "nearest"),
     [
-        (units.parse_rate, "25 gbit/s", "'Gbit/s' (1.25e+08 B/s)"),
-        (units.parse_rate, "25 Gbps", "'GB/s' (1e+09 B/s), 'Gbit/s' (1.25e+08 B/s)"),
-        (units.parse_rate, "25 Gbit", "'Gbit/s'"),
-        (units.parse_rate, "25 KB/s", "'kB/s' (1000 B/s)"),
+        (units.parse_bandwidth, "25 gbit/s", "'Gbit/s' (1.25e+08 B/s)"),
+        (units.parse_bandwidth, "25 Gbps", "'GB/s' (1e+09 B/s), 'Gbit/s' (1.25e+08 B/s)"),
+        (units.parse_bandwidth, "25 Gbit", "'Gbit/s'"),
+        (units.parse_bandwidth, "25 KB/s", "'kB/s' (1000 B/s)"),
         (units.parse_time, "50 Ms", "'ms' (0.001 s)"),
         (units.parse_time, "50 sec", "'s' (1 s)"),
         (units.parse_size, "80 gib", "'GiB' (1.07374e+09 B)"),
@@ -88,7 +88,7 @@ def test_a_bare_number_is_refused(bare):
         (units.parse_flop, "6 Gflop", "'GFLOP'"),
     ],
 )
-def test_an_unknown_unit_names_the_nearest(parse, text, nearest):
+def test_unknown_unit_suggests_closest(parse, text, nearest):
     with pytest.raises(UnitError) as caught:
         parse(text)
     assert f"{text!r} has the unknown unit {text.split()[1]!r}. Nearest: " in str(caught.value)
@@ -111,16 +111,16 @@ def test_an_unknown_unit_names_the_nearest(parse, text, nearest):
         (True, "True is not a valid time"),
     ],
 )
-def test_what_is_no_time(text, words):
+def test_invalid_time_raises(text, words):
     with pytest.raises(UnitError) as caught:
         units.parse_time(text)
     assert words in str(caught.value)
     assert 'like "50 us"' in str(caught.value)
 
 
-def test_for_people():
-    assert units.format_rate(3.125e9) == "25 Gbit/s"
-    assert units.format_rate(900e9, "B") == "900 GB/s"
+def test_human_readable_formatting():
+    assert units.format_bandwidth(3.125e9) == "25 Gbit/s"
+    assert units.format_bandwidth(900e9, "B") == "900 GB/s"
     assert units.format_time(0.000412) == "412 us"
     assert units.format_time(0.9999996) == "1 s"
     assert units.format_time(0) == "0 s"
@@ -134,7 +134,7 @@ def test_for_people():
     assert units.format_flop(6e9) == "6 GFLOP"
 
 
-def test_exact_text_is_short():
+def test_exact_format_is_short():
     assert units.format_exact(3.125e9, "rate") == "25 Gbit/s"
     assert units.format_exact(5e-5, "time") == "50 us"
     assert units.format_exact(80 * 2**30, "size") == "80 GiB"
@@ -143,22 +143,22 @@ def test_exact_text_is_short():
 
 @given(st.data())
 @pytest.mark.parametrize("quantity", ["rate", "time", "flops", "flop", "power", "price"])
-def test_exact_text_reads_back(quantity, data):
-    value = data.draw(accepted(quantity))
+def test_exact_format_round_trips(quantity, data):
+    value = data.draw(valid_values(quantity))
     assert units.QUANTITIES[quantity].parse(units.format_exact(value, quantity)) == value
 
 
 @given(st.integers(min_value=0, max_value=2**63 - 1))
 @example(2**63 - 807)  # in kB it would be rounded up, past the largest size
-def test_exact_sizes_read_back(value):
+def test_exact_sizes_round_trip(value):
     assert units.parse_size(units.format_exact(value, "size")) == value
 
 
 @given(st.data())
 @pytest.mark.parametrize("quantity", ["rate", "time", "flops", "flop"])
-def test_text_for_people_is_close(quantity, data):
+def test_readable_format_keeps_four_digits(quantity, data):
     kind = units.QUANTITIES[quantity]
-    value = data.draw(st.just(0.0) | st.floats(min_value=1.01 * kind.least, max_value=0.99 * kind.most))
+    value = data.draw(st.just(0.0) | st.floats(min_value=1.01 * kind.min_value, max_value=0.99 * kind.max_value))
     assert math.isclose(kind.parse(kind.format(value)), value, rel_tol=6e-4)  # four significant digits
 
 
@@ -171,19 +171,19 @@ def test_text_for_people_is_close(quantity, data):
         ("1e30 GiB", "is too large: a size is zero"),
     ],
 )
-def test_what_no_machine_has_is_refused(text, words):
+def test_out_of_range_quantity_raises(text, words):
     kind = next(one for one in units.QUANTITIES.values() if text.split()[1] in one.units)
     with pytest.raises(UnitError, match=words):
         kind.parse(text)
 
 
 @pytest.mark.parametrize("value", [math.inf, math.nan, -1.0])
-def test_what_cannot_be_written(value):
+def test_formatting_negative_or_nonfinite_raises(value):
     with pytest.raises(UnitError, match="must be finite and not negative"):
         units.format_exact(value, "time")
 
 
 @pytest.mark.parametrize("value", [1.5, 2**63])
-def test_sizes_that_cannot_be_written_exactly(value):
+def test_formatting_fractional_or_huge_size_raises(value):
     with pytest.raises(UnitError, match="must be whole and below"):
         units.format_exact(value, "size")

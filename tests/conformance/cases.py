@@ -1,13 +1,13 @@
-"""What the suite runs: settings of every method in the table, and engines. Data in one place."""
+"""The strategy variants, exemptions and engines used by the conformance suite."""
 
 from collections.abc import Mapping, Set
 
 from geartrain.common.errors import StrategyError
 from geartrain.engines.base import Engine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.strategies import TABLE, parse
-from geartrain.training.core.strategy import Effect, Equivalence, Strategy
-from tests.conformance.tasks import Chain, Golden
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.training.core.strategy import Equivalence, Strategy, TrainingEffect
+from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
 
 VARIANTS = {
     "single": ["single"],
@@ -33,13 +33,13 @@ VARIANTS = {
     "fsdp": [
         "fsdp",
         "fsdp:reshard_after_forward=false",
-        "fsdp:dp_shard=2,prefetch=2",  # precision: in the tests of its card
+        "fsdp:dp_shard=2,prefetch=2",  # comm_dtype is tested separately
     ],
     "tensor_parallel": ["tensor_parallel", "tensor_parallel:tp=2"],
     "pipeline": [
         "pipeline",
         "pipeline:pp=2,num_microbatches=4,schedule=gpipe",
-        "pipeline:pp=1,num_microbatches=2",  # interleaved and zero_bubble: in the tests of its card
+        "pipeline:pp=1,num_microbatches=2",  # interleaved and zero_bubble are tested separately
     ],
     "parameter_server": [
         "parameter_server",
@@ -68,10 +68,10 @@ VARIANTS = {
         "dear:modules_per_bucket=1",
         "dear:modules_per_bucket=2,exchange=ring",
         "dear:bucket_size=60B,exchange=ring",
-        "dear:bucket_size=1MB,tune=true",  # exchange=measured: in the tests of its card
+        "dear:bucket_size=1MB,tune=true",  # exchange=measured is tested separately
     ],
     "local_sgd": ["local_sgd:period=2", "local_sgd:period=1", "local_sgd:period=3,warmup=2,weights=equal"],
-    "cocod_sgd": ["cocod_sgd:period=2", "cocod_sgd:period=1"],  # sampling=proportional: in the tests of its card
+    "cocod_sgd": ["cocod_sgd:period=2", "cocod_sgd:period=1"],  # sampling=proportional is tested separately
     "pipe_sgd": ["pipe_sgd"],
     "dasgd": [
         "dasgd:period=2",
@@ -90,7 +90,7 @@ VARIANTS = {
     "kaldi_ng_sgd": [
         "kaldi_ng_sgd:period=2",
         "kaldi_ng_sgd:period=3,natural_gradient=false",
-    ],  # seconds: in the tests of its card
+    ],  # period_seconds is tested separately
     "dpsgd": [
         "dpsgd",
         "dpsgd:graph=random_ring,order=adapt_then_combine",
@@ -104,11 +104,11 @@ VARIANTS = {
         "adpsgd:graph=ring,averages_per_step=1,steps_per_average=1",
         "adpsgd:hierarchical=true",
     ],
-    "streams": ["streams:rounds=2,graph=exponential", "streams"],  # arrivals, acceleration: in the tests of its card
+    "streams": ["streams:rounds=2,graph=exponential", "streams"],  # arrival_rate, acceleration: tested separately
     "pc_asgd": [
         "pc_asgd:delay=2,theta=0.5",
         "pc_asgd:delay=1,graph=exponential",
-    ],  # delays that are found out: in the tests of its card
+    ],  # measured delays are tested separately
     "async_sgd": [
         "async_sgd",
         "async_sgd:lr_schedule=constant",
@@ -148,14 +148,14 @@ VARIANTS = {
         "spp",
         "spp:pp=1,allow_idle=false,num_microbatches=1",
         "spp:pp=2,allow_idle=false,schedule=gpipe,num_microbatches=2,device_order=given",
-        "spp:pp=2,schedule=1f1b,replicate=false",  # schedule=interleaved: in the tests of its card
+        "spp:pp=2,schedule=1f1b,replicate=false",  # schedule=interleaved is tested separately
     ],
     "gear": [
         "gear",
         "gear:split_points=1,speeds=1-4,replay=1,max_scale=2",
         "gear:gears=3,speeds=4-2-1,stash=false",
         "gear:speeds=3-1",
-        "gear:gears=3,speeds=1-0-3,workers=1-1-1",  # measured settings, mode=free: in the tests of its card
+        "gear:gears=3,speeds=1-0-3,workers=1-1-1",  # measured options and mode=free are tested separately
     ],
     "switchml": [
         "switchml",
@@ -165,19 +165,19 @@ VARIANTS = {
     "sign_sgd": ["sign_sgd:kind=majority,overlap=false", "sign_sgd", "sign_sgd:bucket_size=64B"],
 }
 
-_APART = {"several_workers", "one_process", "awkward_parameters"}
-SKIPPED: Mapping[Effect, Set[str]] = {
+_EXACTNESS_CHECKS = {"several_workers", "one_process", "awkward_parameters"}
+SKIPPED_BY_EFFECT: Mapping[TrainingEffect, Set[str]] = {
     "exact": set(),
-    "rescaled": _APART,
-    "lossy": _APART,
-    "late": {*_APART, "not_finite"},
-    "local": {*_APART, "not_finite"},
-    "gossip": {*_APART, "not_finite"},
-    "asynchronous": {*_APART, "not_finite"},
+    "rescaled": _EXACTNESS_CHECKS,
+    "lossy": _EXACTNESS_CHECKS,
+    "late": {*_EXACTNESS_CHECKS, "not_finite"},
+    "local": {*_EXACTNESS_CHECKS, "not_finite"},
+    "gossip": {*_EXACTNESS_CHECKS, "not_finite"},
+    "asynchronous": {*_EXACTNESS_CHECKS, "not_finite"},
 }
-"""Effect -> checks that contradict it: of weights like those of one process, of workers that stop in the same step."""
+"""Checks that do not apply to each effect: matching single-process weights, or stopping in the same step."""
 
-EXCEPT = {
+EXEMPTIONS = {
     "dear": {"not_finite": "the sum arrives in the next forward, so the other workers stop one step later"},
     "gear": {"one_rank": "replay, and speeds that differ, are other rules than one update with the whole batch"},
     "spp": {"not_finite": "every worker knows the whole batch, so none has a loss of its own; tested apart"},
@@ -190,12 +190,12 @@ EXCEPT = {
     "tensor_parallel": {"not_finite": "workers of a group have the same samples, so none has a loss of its own"},
     "switchml": {"one_process": "sums are of 32-bit integers, too coarse for its bound in float64; tested apart"},
 }
-"""Method -> check that it does not take -> why. What a class says of itself needs no entry."""
+"""Checks that individual strategies skip, with reasons. Those implied by class attributes are not listed."""
 
-STEPS = {"abs_sgd": 300, "dpsgd_hybrid": 300, "pipe_sgd": 300}
-"""Steps to learn digits, where a method needs more than others: gradients that are late do not go with momentum."""
+CONVERGENCE_STEPS = {"abs_sgd": 300, "dpsgd_hybrid": 300, "pipe_sgd": 300}
+"""Steps to learn digits for strategies that converge slowly because stale gradients interact with momentum."""
 
-# On real processes one setting of each kind is enough: the numbers are checked on the simulated engine.
+# One variant of each kind is enough on real processes, since numerics are checked in simulation.
 REAL_VARIANTS = [
     "async_sgd:grads_per_update=none",
     "synchronous:bucket_size=64B",
@@ -211,15 +211,15 @@ REAL_VARIANTS = [
     "gtop_k:density=0.2,bucket_size=64B",
     "sasg:density=0.3,delay=2",
     "sign_sgd:bucket_size=64B",
-    "switchml:payload=16B,slots=4,timeout=30.0",  # a shorter one would send again what a busy host holds up
+    "switchml:payload=16B,slots=4,timeout=30.0",  # a shorter timeout would retransmit on a busy host
     "spp:pp=2,schedule=1f1b,replicate=false",
     "fsdp",
     "tensor_parallel",
     "pipeline",
 ]
 
-BACKENDS_OWN = {"fsdp", "pipeline", "tensor_parallel"}
-"""Methods whose collectives are always those of the backend, whose algorithm is its own affair."""
+NATIVE_COLLECTIVE_STRATEGIES = {"fsdp", "pipeline", "tensor_parallel"}
+"""Strategies that always use the backend's collectives, whose algorithm we do not control."""
 
 
 def real_engine() -> Engine:
@@ -228,37 +228,47 @@ def real_engine() -> Engine:
     return RealEngine()
 
 
-def takes(name: str, check: str) -> bool:
-    """Whether a method is held to a check, by what its class says of itself."""
-    kind = TABLE[name].kind
+def check_applies(name: str, check: str) -> bool:
+    """Return whether a conformance check applies to the named strategy."""
+    kind = STRATEGY_REGISTRY[name].kind
     if check == "one_rank":
-        return kind.plain_alone and check not in EXCEPT.get(name, ())
+        return kind.matches_single_process and check not in EXEMPTIONS.get(name, ())
     if check == "counted_bytes":
-        return kind().has_closed_form and not kind.needs.timed and check not in EXCEPT.get(name, ())
-    if check in ("meta", "shapes_alone") and kind.needs.data_dependent:
+        return (
+            kind().has_analytical_model
+            and not kind.requirements.timing_dependent
+            and check not in EXEMPTIONS.get(name, ())
+        )
+    if check in ("meta", "shapes_alone") and kind.requirements.data_dependent:
         return False
     if check == "several_workers" and name == "single":
         return False
-    return check not in SKIPPED[kind.effect] and check not in EXCEPT.get(name, ())
+    return check not in SKIPPED_BY_EFFECT[kind.effect] and check not in EXEMPTIONS.get(name, ())
 
 
-def settings(name: str) -> list[str]:
-    """The settings of a method that the suite runs."""
+def strategy_variants(name: str) -> list[str]:
+    """Return the strategy strings that the suite runs for the named strategy."""
     return VARIANTS.get(name, [name])
 
 
-def variants(check: str, workers: int = 1) -> list[str]:
-    """The settings, of all methods that take a check, that run with so many workers."""
-    return [text for name in TABLE if takes(name, check) for text in settings(name) if fits(parse(text), workers)]
+def variants_for_check(check: str, workers: int = 1) -> list[str]:
+    """Return all strategy variants to which `check` applies and that support `workers` workers."""
+    return [
+        text
+        for name in STRATEGY_REGISTRY
+        if check_applies(name, check)
+        for text in strategy_variants(name)
+        if supports_worker_count(parse(text), workers)
+    ]
 
 
-def integers(strategy: Strategy, *, awkward: bool = False) -> Golden | Chain:
-    """The task of whole numbers; as a chain of parts for methods that cut the model."""
-    return Chain(awkward) if strategy.needs.ordered_model else Golden(awkward)
+def integer_task(strategy: Strategy, *, awkward: bool = False) -> IntegerGradTask | SequentialIntegerGradTask:
+    """Return the integer-gradient task, in sequential form if the strategy splits the model."""
+    return SequentialIntegerGradTask(awkward) if strategy.requirements.sequential_model else IntegerGradTask(awkward)
 
 
-def fits(strategy: Strategy, workers: int) -> bool:
-    """Whether the setting takes so many workers: some need enough of them for servers to live beside."""
+def supports_worker_count(strategy: Strategy, workers: int) -> bool:
+    """Return whether the strategy supports `workers` workers. Colocated servers, for example, need enough of them."""
     try:
         strategy.roles(workers)
     except StrategyError:
@@ -266,14 +276,14 @@ def fits(strategy: Strategy, workers: int) -> bool:
     return True
 
 
-def cells(check: str, *workers: int) -> list[tuple[str, int]]:
-    """(setting, number of workers) for all methods that take a check, where the number fits."""
-    return [(text, count) for count in workers for text in variants(check, count)]
+def variant_worker_cases(check: str, *workers: int) -> list[tuple[str, int]]:
+    """Return the valid `(strategy string, worker count)` pairs for a check."""
+    return [(text, count) for count in workers for text in variants_for_check(check, count)]
 
 
-def limit_cells(*workers: int) -> list[tuple[Equivalence, int]]:
-    """Every declared limit with the numbers of workers that it holds for."""
-    limits = [limit for entry in TABLE.values() for limit in entry.kind().equivalences()]
+def equivalence_cases(*workers: int) -> list[tuple[Equivalence, int]]:
+    """Return each declared equivalence paired with the worker counts for which it holds."""
+    limits = [limit for entry in STRATEGY_REGISTRY.values() for limit in entry.kind().equivalences()]
     return [(limit, count) for limit in limits for count in workers if limit.num_workers in (None, count)]
 
 

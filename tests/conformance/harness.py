@@ -1,4 +1,4 @@
-"""Runs a strategy on an engine and brings home what the checks look at."""
+"""Runs a strategy on an engine and collects the values that the checks compare."""
 
 import copy
 from dataclasses import dataclass, replace
@@ -10,18 +10,18 @@ from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.step_cost import Traffic
-from geartrain.perf.trace.log import Op, RunRecord
+from geartrain.perf.trace.log import CommOp, RunRecord
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Task
 
 CLUSTER = load_cluster("ethernet-10g")
-CARDS = load_cluster("dgx-a100")
+MULTI_NIC_CLUSTER = load_cluster("dgx-a100")
 
 
 @dataclass(frozen=True)
-class Steps:
-    """`main(ctx)`: steps, from a saved state if one is given; returns losses, weights and the state to go on from."""
+class StepRunner:
+    """A rank's entry point that trains, optionally from a saved state, and returns losses, weights and state."""
 
     strategy: Strategy
     task: Task
@@ -49,7 +49,7 @@ class Steps:
             losses.append(result.loss)
         state = copy.deepcopy((part.state_dict(), batches.state_dict()))  # with whatever is in flight
         part.finish()
-        part.assemble()
+        part.gather_full_model()
         part.close()
         parameters = list(part.model.parameters())
         return {
@@ -61,35 +61,35 @@ class Steps:
         }
 
 
-def planned(main: Any, cluster: Cluster, workers: int) -> Any:
-    """The same with all decided that depends on the model and the cluster, where anything does."""
-    if not main.strategy.needs.ordered_model:
+def with_resolved_strategy(main: Any, cluster: Cluster, workers: int) -> Any:
+    """Return `main` with its strategy's model- and cluster-dependent options resolved."""
+    if not main.strategy.requirements.sequential_model:
         return main
     place = Placement(cluster, workers, main.strategy.roles(workers).services)
-    return replace(main, strategy=main.strategy.planned(task_workload(main.task), place, main.batch))
+    return replace(main, strategy=main.strategy.resolve_options(task_workload(main.task), place, main.batch))
 
 
 def run(
     engine: Engine, main: Any, workers: int, *, seed: int = 0, meta: bool = False, cluster: Cluster = CLUSTER
 ) -> RunRecord:
     services = main.strategy.roles(workers).services
-    main = planned(main, cluster, workers)
+    main = with_resolved_strategy(main, cluster, workers)
     return engine.run(main, cluster, workers=workers, services=services, seed=seed, meta=meta)
 
 
 def train(engine: Engine, strategy: Strategy, task: Task, workers: int, *, steps: int = 4, batch: int = 8) -> list[Any]:
-    """What each rank returned."""
-    return run(engine, Steps(strategy, task, steps, batch), workers).results
+    """Train for a few steps and return each rank's result."""
+    return run(engine, StepRunner(strategy, task, steps, batch), workers).results
 
 
 def resume(engine: Engine, strategy: Strategy, task: Task, workers: int, *, steps: int, saved: list[Any]) -> list[Any]:
-    """`train` for some more steps from the states in an earlier result."""
-    main = Steps(strategy, task, steps, 8, tuple(result["state"] for result in saved))
+    """Continue training from the states in an earlier result of `train`."""
+    main = StepRunner(strategy, task, steps, 8, tuple(result["state"] for result in saved))
     return run(engine, main, workers).results
 
 
 def plain_loop(task: Task, *, steps: int, batch: int) -> list[Any]:
-    """The weights after a loop that knows nothing of geartrain."""
+    """Return the weights after training in a plain PyTorch loop."""
     model = task.model(0)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     batches = task.batches(0, 1, batch, seed=3)
@@ -101,10 +101,10 @@ def plain_loop(task: Task, *, steps: int, batch: int) -> list[Any]:
 
 
 def sent_per_step(record: RunRecord, steps: int, skip: int = 0) -> list[Traffic]:
-    """What each rank sent per step, from the begin of step `skip` to the end of the last one.
+    """Return each rank's mean traffic per step, from the start of step `skip` to the end of the last.
 
-    The one element with which a worker ends a service is outside steps. Of a service that marks no steps counts what it
-    sent while any worker was within them.
+    The one-element shutdown message to a service is excluded. For a service that marks no steps, everything sent while
+    any worker was in these steps counts.
     """
     marked = [log.steps for log in record.logs if log.steps]
     around = min(marks[skip].begin for marks in marked), max(marks[-1].end for marks in marked)
@@ -113,16 +113,16 @@ def sent_per_step(record: RunRecord, steps: int, skip: int = 0) -> list[Traffic]
         begin, end = (log.steps[skip].begin, log.steps[-1].end) if log.steps else around
         ops = [op for op in log.ops if begin <= op.posted < end]
         total = Traffic(nbytes=sum(op.nbytes for op in ops), messages=sum(op.messages for op in ops))
-        traffic.append(total.per(steps - skip))
+        traffic.append(total.amortized(steps - skip))
     return traffic
 
 
-def unnamed(op: Op) -> tuple[Any, ...]:
-    """An operation without its name, which counts messages in the order in which they met."""
+def op_without_id(op: CommOp) -> tuple[Any, ...]:
+    """Return an op's fields without its identifier, which depends on the order in which messages were matched."""
     return op.posted, op.done, op.kind, op.lane, op.nbytes, op.messages, op.peers
 
 
-def predicted(
+def predicted_traffic(
     strategy: Strategy, task: Task, workers: int, batch: int = 8, cluster: Cluster = CLUSTER
 ) -> tuple[Traffic, ...]:
     place = Placement(cluster, workers, strategy.roles(workers).services)

@@ -1,4 +1,4 @@
-"""Small tasks whose numbers can be reasoned about. They pickle, so that they reach the processes of a real engine."""
+"""Small tasks with predictable numerics. They are picklable, so they also run on the real engine."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -6,12 +6,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tasks.digits import Digits
 from geartrain.training.core.worker import Batch, Batches, Task
 
 SHAPES = ((3, 5), (7,), (2, 2, 2), (1,))
-"""31 elements: no number of workers from two to thirty divides them."""
+"""Parameter shapes with 31 elements in total, which no worker count from 2 to 30 divides."""
 
 
 class Coefficients(nn.Module):
@@ -32,11 +32,11 @@ class Coefficients(nn.Module):
 
 
 @dataclass(frozen=True)
-class Golden(Task):
-    """Integer gradients: that of a parameter is its factor times the sum of the batch's numbers, over the batch size.
+class IntegerGradTask(Task):
+    """A task with integer gradients: each parameter's is its factor times the mean of the batch.
 
-    With a batch of 8, multiples of 8 as data, dyadic rates and few steps, every number of a run is a small dyadic one:
-    sums are exact in any order.
+    With a batch of 8, multiples of 8 as data, dyadic learning rates and few steps, all values are small dyadic
+    rationals, so sums are exact in any order.
     """
 
     name = "golden"
@@ -51,7 +51,7 @@ class Golden(Task):
         return torch.optim.SGD(params, lr=0.25, momentum=0.5)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        # Divided by the count, not meant: weight / count = 1 / batch is exact for shares of three samples too.
+        # Divide by the count instead of using mean(): weight / count = 1 / batch is exact even for three samples.
         return model(batch.inputs.sum()) / len(batch.inputs)
 
     def metric(self, model: nn.Module) -> dict[str, float]:
@@ -59,13 +59,13 @@ class Golden(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         numbers = 8.0 * torch.arange(-7, 9).float()
-        return DealtBatches(numbers, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(numbers, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
 class Term(nn.Module):
-    """Adds `factor` times the sum of a tensor, times a sample's number, to what the terms before it came to.
+    """Adds `factor * tensor.sum() * x` to a running total.
 
-    Takes and returns (samples, 2): the number and the sum so far.
+    Input and output have shape `(samples, 2)` and hold `x` and the total.
     """
 
     def __init__(self, factor: int, tensor: nn.Parameter) -> None:
@@ -78,8 +78,8 @@ class Term(nn.Module):
 
 
 @dataclass(frozen=True)
-class Chain(Task):
-    """`Golden` as a chain of one part for each tensor: the same gradients and weights."""
+class SequentialIntegerGradTask(Task):
+    """A sequential form of `IntegerGradTask` with one block per tensor and the same gradients and weights."""
 
     name = "chain"
     source = "made for tests"
@@ -95,7 +95,7 @@ class Chain(Task):
         return nn.Sequential(*terms)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return Golden().optimizer(params)
+        return IntegerGradTask().optimizer(params)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return model(batch.inputs)[:, 1].sum() / len(batch.inputs)
@@ -106,14 +106,14 @@ class Chain(Task):
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         numbers = 8.0 * torch.arange(-7, 9).float()
         inputs = torch.stack([numbers, torch.zeros(len(numbers))], 1)
-        return DealtBatches(inputs, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(inputs, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
-    def cuts(self) -> Sequence[str]:
+    def split_points(self) -> Sequence[str]:
         return tuple(str(index) for index in range(len(SHAPES) + 2 * self.awkward))
 
 
 @dataclass(frozen=True)
-class Curve(Task):
+class CurveFitTask(Task):
     """A small tanh network fits a curve; Adam, so that the optimizer has state of several kinds.
 
     With `linear` it is SGD with momentum, whose updates are linear in the gradients.
@@ -121,7 +121,7 @@ class Curve(Task):
 
     name = "curve"
     source = "made for tests"
-    steady = True
+    static_graph = True
 
     dtype: torch.dtype = torch.float32
     rate: float = 0.01
@@ -146,15 +146,15 @@ class Curve(Task):
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         inputs = torch.randn(60, 3, generator=torch.Generator().manual_seed(1)).to(self.dtype)
         targets = torch.stack([inputs.prod(1), inputs.sum(1).sin()], 1)
-        return DealtBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
-    def cuts(self) -> Sequence[str]:
+    def split_points(self) -> Sequence[str]:
         return ("0", "1", "2")
 
 
 @dataclass(frozen=True)
-class Exploding(Task):
-    """Like `Curve`, but the loss of one worker becomes infinite in one step while its gradients stay finite."""
+class InfiniteLossTask(Task):
+    """Like `CurveFitTask`, but the loss of one worker becomes infinite in one step while its gradients stay finite."""
 
     name = "exploding"
     source = "made for tests"
@@ -163,13 +163,13 @@ class Exploding(Task):
     step: int = 2
 
     def model(self, seed: int) -> nn.Module:
-        return Curve().model(seed)
+        return CurveFitTask().model(seed)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return Curve().optimizer(params)
+        return CurveFitTask().optimizer(params)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return Curve().loss(model, batch) + batch.targets.amax()
+        return CurveFitTask().loss(model, batch) + batch.targets.amax()
 
     def metric(self, model: nn.Module) -> dict[str, float]:
         return {}
@@ -197,8 +197,8 @@ class _ExplodingBatches:
 
 
 @dataclass(frozen=True)
-class DigitsAtRate(Digits):
-    """The digits with another learning rate, for methods whose steps are of another size."""
+class DigitsWithLR(Digits):
+    """The digits task with a configurable learning rate, for strategies whose updates have a different scale."""
 
     rate: float = 0.05
     momentum: float = 0.9

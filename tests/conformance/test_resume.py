@@ -1,4 +1,4 @@
-"""Every method of the table, ended and gone on from its checkpoint: the history is that of the run that never ended."""
+"""Tests that, for every strategy, a run resumed from a checkpoint matches an uninterrupted run."""
 
 import itertools
 import math
@@ -13,14 +13,26 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.split import split
-from geartrain.strategies import TABLE, parse
-from geartrain.training.checkpoint.manager import Checkpoints, checkpoints, latest, read_info, whole_record
+from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.training.checkpoint.manager import (
+    CheckpointConfig,
+    latest_checkpoint,
+    list_checkpoints,
+    merge_earlier_logs,
+    read_checkpoint_metadata,
+)
 from geartrain.training.checkpoint.serialization import read_state
-from geartrain.training.trainer import Training
-from tests.conformance.cases import fits, real_engine, settings, takes, variants
-from tests.conformance.harness import CLUSTER, planned, unnamed
-from tests.conformance.tasks import Curve
+from geartrain.training.trainer import Trainer
+from tests.conformance.cases import (
+    check_applies,
+    real_engine,
+    strategy_variants,
+    supports_worker_count,
+    variants_for_check,
+)
+from tests.conformance.harness import CLUSTER, op_without_id, with_resolved_strategy
+from tests.conformance.tasks import CurveFitTask
 
 ENGINE = SimulatedEngine(Roofline())
 JITTERY = CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node="all", jitter=0.2),))})
@@ -31,34 +43,34 @@ def no_waiting_for_the_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
 
 
-class Noisy(Curve):
+class DropoutTask(CurveFitTask):
     """Draws random numbers in every step."""
 
     def model(self, seed):
         model = super().model(seed)
         return nn.Sequential(model[0], nn.Dropout(0.2), *model[1:])
 
-    def cuts(self):
+    def split_points(self):
         return ("0", "1", "2", "3")
 
 
 def train(text, folder, steps, *, workers, resume=None, engine=ENGINE, task=None, every=2):
-    strategy, saved = parse(text), read_info(resume) if resume else None
-    main = Training(
+    strategy, saved = parse(text), read_checkpoint_metadata(resume) if resume else None
+    main = Trainer(
         strategy=strategy,
-        task=task or Curve(),
+        task=task or CurveFitTask(),
         steps=steps,
         batch=12,
-        checkpoints=Checkpoints(folder=folder, every=every, resume=resume),
+        checkpoints=CheckpointConfig(folder=folder, every=every, resume=resume),
     )
     services = strategy.roles(workers).services
-    main = planned(main, JITTERY, workers)
-    return whole_record(engine.run(main, JITTERY, workers=workers, services=services), saved)[0]
+    main = with_resolved_strategy(main, JITTERY, workers)
+    return merge_earlier_logs(engine.run(main, JITTERY, workers=workers, services=services), saved)[0]
 
 
 def weights(folder):
     """All tensors of the last checkpoint, of all ranks."""
-    ranks = sorted(latest(folder).glob("rank-*"))
+    ranks = sorted(latest_checkpoint(folder).glob("rank-*"))
     return [tensor for rank in ranks for tensor in tensors(read_state(rank))]
 
 
@@ -71,75 +83,85 @@ def tensors(state):
 
 
 def history(record):
-    """Results of all ranks, and what they did when: to the bit, of all but the names of operations."""
+    """Return the results, timings, ops (without ids) and link traffic of a run, for exact comparison."""
     kept = [{key: value for key, value in result.items() if key != "resumed"} for result in record.results]
-    ranks = [(rank.total, rank.steps) for rank in split(record).ranks]
-    ops = [sorted(map(unnamed, log.ops)) for log in record.logs]
+    ranks = [(rank.total, rank.steps) for rank in break_down_run(record).ranks]
+    ops = [sorted(map(op_without_id, log.ops)) for log in record.logs]
     return kept, ranks, ops, record.link_bytes
 
 
-@pytest.mark.parametrize("text", [text for text in variants("resume") if takes(parse(text).name, "same_history")])
-def test_the_resumed_history_is_the_uninterrupted_one(text, tmp_path):
-    workers = 3 if text in variants("resume", 3) else 1
-    how = {"workers": workers, "task": Noisy(), "every": 3}
+@pytest.mark.parametrize(
+    "text", [text for text in variants_for_check("resume") if check_applies(parse(text).name, "same_history")]
+)
+def test_resumed_run_matches_uninterrupted(text, tmp_path):
+    workers = 3 if text in variants_for_check("resume", 3) else 1
+    how = {"workers": workers, "task": DropoutTask(), "every": 3}
     whole = train(text, tmp_path / "whole", 7, **how)
-    resumed = train(text, tmp_path / "resumed", 7, **how, resume=checkpoints(tmp_path / "whole")[0])
+    resumed = train(text, tmp_path / "resumed", 7, **how, resume=list_checkpoints(tmp_path / "whole")[0])
     assert resumed.results[0]["resumed"] == 3
-    compared = 3 if text == "gossipfl:density=0.5" else 4  # it times its links whenever it starts, which are bytes
+    compared = 3 if text == "gossipfl:density=0.5" else 4  # it probes its links on every start, adding traffic
     assert history(resumed)[:compared] == history(whole)[:compared]
     mine, other = weights(tmp_path / "resumed"), weights(tmp_path / "whole")
     assert len(mine) == len(other) and all(map(torch.equal, mine, other))
 
 
-def test_a_run_goes_on_twice_and_keeps_the_last_two_checkpoints(tmp_path):
+def test_resuming_twice_keeps_last_two_checkpoints(tmp_path):
     text = "parameter_server:servers=2"
     whole = train(text, tmp_path / "whole", 9, workers=2)
     train(text, tmp_path / "ended", 3, workers=2)
-    train(text, tmp_path / "ended", 7, workers=2, resume=latest(tmp_path / "ended"))
-    resumed = train(text, tmp_path / "ended", 9, workers=2, resume=latest(tmp_path / "ended"))
+    train(text, tmp_path / "ended", 7, workers=2, resume=latest_checkpoint(tmp_path / "ended"))
+    resumed = train(text, tmp_path / "ended", 9, workers=2, resume=latest_checkpoint(tmp_path / "ended"))
     assert history(resumed) == history(whole)
     assert sorted(path.name for path in (tmp_path / "ended").iterdir()) == ["log", "step-00000006", "step-00000008"]
 
 
-REGROUPING = [name for name, entry in TABLE.items() if entry.kind.on_resize != "refused" and takes(name, "one_process")]
+EXACT_RESIZABLE_STRATEGIES = [
+    name
+    for name, entry in STRATEGY_REGISTRY.items()
+    if entry.kind.on_resize != "refused" and check_applies(name, "one_process")
+]
 
 
-@pytest.mark.parametrize("name", REGROUPING)
-def test_another_number_of_workers_goes_on_with_the_same_model(name, tmp_path):
-    """The global batches are the same, so only the order of sums differs: as close as one process, see there."""
-    for text in [text for text in settings(name)[:2] if fits(parse(text), 2) and fits(parse(text), 3)]:
+@pytest.mark.parametrize("name", EXACT_RESIZABLE_STRATEGIES)
+def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
+    """The global batches are the same, so only the summation order differs."""
+    for text in [
+        text
+        for text in strategy_variants(name)[:2]
+        if supports_worker_count(parse(text), 2) and supports_worker_count(parse(text), 3)
+    ]:
         folder = tmp_path / text
         whole = train(text, folder / "whole", 8, workers=3, every=0)
         train(text, folder / "ended", 4, workers=2, every=4)
-        resumed = train(text, folder / "ended", 8, workers=3, every=0, resume=latest(folder / "ended"))
+        resumed = train(text, folder / "ended", 8, workers=3, every=0, resume=latest_checkpoint(folder / "ended"))
         assert [len(result["losses"]) for result in resumed.results[:3]] == [4, 4, 4]
         for mine, other in zip(resumed.results[:3], whole.results[:3], strict=True):
             assert mine["losses"] == pytest.approx(other["losses"][4:], rel=1e-4)
 
 
-RESIZING = [name for name, entry in TABLE.items() if entry.kind.on_resize != "refused"]
+RESIZABLE_STRATEGIES = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.on_resize != "refused"]
 
 
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 2)])
-@pytest.mark.parametrize("name", RESIZING)
-def test_workers_that_join_or_are_missing_go_on_from_what_was_learned(name, before, after, tmp_path):
-    """The next global batch is the same, and its loss: workers' models differ a little where they train apart."""
-    text = settings(name)[0]
+@pytest.mark.parametrize("name", RESIZABLE_STRATEGIES)
+def test_resized_run_keeps_training_progress(name, before, after, tmp_path):
+    """The next global batch is the same. Its loss is only close, because replicas may have diverged."""
+    text = strategy_variants(name)[0]
     whole = train(text, tmp_path / "whole", 5, workers=before, every=4)
-    resumed = train(text, tmp_path / "resumed", 6, workers=after, every=4, resume=latest(tmp_path / "whole"))
+    resumed = train(text, tmp_path / "resumed", 6, workers=after, every=4, resume=latest_checkpoint(tmp_path / "whole"))
     losses = [result["losses"] for result in resumed.results[:after]]
     assert all(len(each) == 2 and all(map(math.isfinite, each)) for each in losses)
-    if not TABLE[name].kind.needs.own_samples:
+    if not STRATEGY_REGISTRY[name].kind.requirements.dynamic_batch_size:
         expected = statistics.fmean(result["losses"][4] for result in whole.results[:before])
         assert statistics.fmean(each[0] for each in losses) == pytest.approx(expected, rel=0.1)
 
 
-def test_another_number_of_workers_is_refused_where_it_means_nothing(tmp_path):
+def test_unsupported_resize_raises(tmp_path):
     train("single", tmp_path, 2, workers=1)
     strategy = parse("single")
-    run = Training(strategy=strategy, task=Curve(), steps=4, batch=12).identity(0)
+    run = Trainer(strategy=strategy, task=CurveFitTask(), steps=4, batch=12).run_identity(0)
     with pytest.raises(ConfigurationError, match=r"saved by 1 worker\(s\), and single cannot resume from it with 2"):
-        read_info(latest(tmp_path)).check(run, strategy, 2, 0)
+        read_checkpoint_metadata(latest_checkpoint(tmp_path)).check_resumable(run, strategy, 2, 0)
 
 
 @pytest.mark.parametrize(
@@ -150,10 +172,10 @@ def test_another_number_of_workers_is_refused_where_it_means_nothing(tmp_path):
         ({"strategy": parse("peer_to_peer")}, "strategy 'synchronous', here 'peer_to_peer'"),
     ],
 )
-def test_a_checkpoint_of_another_run_is_refused(changes, words, tmp_path):
+def test_checkpoint_from_different_run_raises(changes, words, tmp_path):
     train("synchronous", tmp_path, 2, workers=2)
-    settings = {"strategy": parse("synchronous"), "task": Curve(), "steps": 4, "batch": 12, **changes}
-    main = Training(**settings, checkpoints=Checkpoints(folder=tmp_path, resume=latest(tmp_path)))
+    settings = {"strategy": parse("synchronous"), "task": CurveFitTask(), "steps": 4, "batch": 12, **changes}
+    main = Trainer(**settings, checkpoints=CheckpointConfig(folder=tmp_path, resume=latest_checkpoint(tmp_path)))
     with pytest.raises(ConfigurationError, match=words):
         ENGINE.run(main, CLUSTER, workers=2)
     with pytest.raises(ConfigurationError, match="seed 0, here 5"):
@@ -162,11 +184,11 @@ def test_a_checkpoint_of_another_run_is_refused(changes, words, tmp_path):
 
 @pytest.mark.multi
 @pytest.mark.parametrize("text", ["synchronous:exchange=ring", "parameter_server:servers=2"])
-def test_real_processes_go_on(text, tmp_path):
+def test_real_engine_resumes(text, tmp_path):
     engine = real_engine()
     simulated = train(text, tmp_path / "simulated", 5, workers=2)
     train(text, tmp_path / "real", 3, workers=2, engine=engine)
-    resumed = train(text, tmp_path / "real", 5, workers=2, resume=latest(tmp_path / "real"), engine=engine)
+    resumed = train(text, tmp_path / "real", 5, workers=2, resume=latest_checkpoint(tmp_path / "real"), engine=engine)
     assert [r.get("losses") for r in resumed.results] == [r.get("losses") for r in simulated.results]
     steps = resumed.logs[0].steps
     assert [mark.step for mark in steps] == [0, 1, 2, 3, 4]

@@ -1,4 +1,4 @@
-"""Programs for ranks that are processes: they must be found by name in another process."""
+"""Rank programs for real processes, defined at module level so that they can be pickled."""
 
 import multiprocessing
 import os
@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from geartrain.common.errors import NotFinite
-from geartrain.common.torch_compat import enter_group
+from geartrain.common.errors import NonFiniteLossError
+from geartrain.common.torch_compat import add_group_to_world
 from geartrain.training.core.context import Context
 
 
@@ -77,7 +77,7 @@ def worlds(ctx: Context) -> tuple[int | None, int, int, list[float], str]:
 
 @dataclass(frozen=True)
 class Train:
-    """DDP on a small net; `plain` takes the recording away."""
+    """Trains a small model with DDP. `plain` bypasses the recording group."""
 
     plain: bool
     view: bool = False
@@ -86,7 +86,7 @@ class Train:
         group = ctx.workers
         if self.plain:
             group = group.inner  # type: ignore[attr-defined]
-            enter_group(group, "plain", "gloo", range(ctx.num_workers))
+            add_group_to_world(group, "plain", "gloo", range(ctx.num_workers))
         torch.manual_seed(1)
         model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
         ddp = nn.parallel.DistributedDataParallel(
@@ -134,7 +134,7 @@ def deadlines(ctx: Context) -> list[object]:
 
 
 def any_source(ctx: Context) -> list[tuple[int, float]]:
-    """The service serves whoever comes; each worker asks twice."""
+    """The server answers two requests from each worker, in arrival order."""
     requests, answers = ctx.group(range(ctx.world_size)), ctx.group(range(ctx.world_size))
     assert requests is not None and answers is not None
     server, value, seen = ctx.world_size - 1, torch.zeros(1), []
@@ -163,8 +163,8 @@ def streams(ctx: Context) -> tuple[list[int], bool, bool]:
 
 
 @dataclass(frozen=True)
-class Fails:
-    """A rank fails in step 3, in a way; the others are blocked in a collective meanwhile, or asleep."""
+class FailingProgram:
+    """One rank fails in step 3 as given by `how`, while the others sleep or block in a collective."""
 
     how: str
     others: str = "all_reduce"
@@ -186,7 +186,7 @@ class Fails:
             case "unprintable":
                 raise Unprintable
             case "not finite":
-                raise NotFinite("the loss is nan", rank=ctx.rank, step=3)
+                raise NonFiniteLossError("the loss is nan", rank=ctx.rank, step=3)
             case "lane":
                 ctx.spawn(self._in_lane, "helper")
                 time.sleep(60)
@@ -237,7 +237,7 @@ class Unprintable(Exception):
         raise KeyError("no text")
 
 
-def unsendable(ctx: Context) -> object:
+def return_unpicklable(ctx: Context) -> object:
     return lambda: None
 
 
@@ -276,8 +276,8 @@ def receive_cycle(ctx: Context) -> None:
 
 
 @dataclass(frozen=True)
-class Slow:
-    """Rank 1 is busy for longer than the engine's patience while rank 0 waits for it."""
+class SlowRankProgram:
+    """Rank 1 is busy for longer than the engine's timeout while rank 0 waits for it."""
 
     how: str
     seconds: float
@@ -294,7 +294,7 @@ class Slow:
         return tensor.item()
 
 
-def tells_its_process(ctx: Context) -> None:
+def print_pids(ctx: Context) -> None:
     dist.barrier(group=ctx.workers)
     child = subprocess.Popen(["sleep", "600"])
     os.write(1, f"{os.getpid()} {child.pid}\n".encode())  # in one piece, as print() does not: both ranks write at once

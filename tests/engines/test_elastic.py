@@ -1,4 +1,4 @@
-"""Simulated training on machines that die, leave and join: what is learned, what is lost, and how long it takes."""
+"""Tests of simulated training on nodes that die, leave and join."""
 
 import math
 
@@ -7,13 +7,13 @@ import pytest
 from geartrain.common.errors import RankFailed
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster import PlannedEvent, Recovery, load_cluster
+from geartrain.perf.cluster import InjectedFault, Recovery, load_cluster
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.split import split
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.strategies import parse
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
-from tests.conformance.tasks import Curve
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
+from tests.conformance.tasks import CurveFitTask
 
 CLUSTER = load_cluster("ethernet-10g")
 DETECT, RESTART = 1e-3, 2e-3
@@ -23,19 +23,19 @@ STEPS = 24
 def run(text, *events, workers=3, steps=STEPS, targets=None, task=None):
     recovery = Recovery(detect=DETECT, restart=RESTART)
     cluster = CLUSTER.model_copy(update={"events": events, "recovery": recovery})
-    main = Training(strategy=parse(text), task=task or Curve(), steps=steps, batch=12, targets=targets)
+    main = Trainer(strategy=parse(text), task=task or CurveFitTask(), steps=steps, batch=12, targets=targets)
     return SimulatedEngine(Roofline()).run(main, cluster, workers=workers, services=main.services(workers))
 
 
-def middle(text, share=0.6, workers=3):
-    """A moment in the steps of the undisturbed run."""
+def time_into_run(text, share=0.6, workers=3):
+    """Return the time at fraction `share` of a fault-free run."""
     return share * max(log.steps[-1].end for log in run(text, workers=workers).logs[:workers])
 
 
-def test_a_restart_goes_on_from_the_checkpoint_with_the_same_numbers():
-    """The machine is back before training begins again, so all that differs is time."""
-    calm, when = run("synchronous"), middle("synchronous")
-    record = run("synchronous", PlannedEvent(at=when, node=1, action="dies for 1 ms"))
+def test_restart_resumes_from_checkpoint_with_identical_losses():
+    """The node returns before the restart, so only the timing differs."""
+    calm, when = run("synchronous"), time_into_run("synchronous")
+    record = run("synchronous", InjectedFault(at=when, node=1, action="dies for 1 ms"))
     assert [result["losses"] for result in record.results] == [result["losses"] for result in calm.results]
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.why) == (10, 3, "node-1 died")
@@ -43,38 +43,38 @@ def test_a_restart_goes_on_from_the_checkpoint_with_the_same_numbers():
     assert restart.lost_work > 0
     ends = [max(log.end for log in one.logs) for one in (calm, record)]
     assert ends[1] - ends[0] == pytest.approx(restart.lost_work + DETECT + RESTART, rel=1e-3)
-    assert len(split(record).finished()) == STEPS
+    assert len(break_down_run(record).finished_steps()) == STEPS
 
 
-def test_before_the_first_checkpoint_training_begins_anew():
-    when = middle("synchronous", 0.2)
-    record = run("synchronous", PlannedEvent(at=when, node=1, action="dies"))
+def test_failure_before_first_checkpoint_restarts_from_step_zero():
+    when = time_into_run("synchronous", 0.2)
+    record = run("synchronous", InjectedFault(at=when, node=1, action="dies"))
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.lost_work) == (0, 2, pytest.approx(when))
-    assert len(split(record).finished()) == STEPS
+    assert len(break_down_run(record).finished_steps()) == STEPS
 
 
-def test_a_method_that_cannot_go_on_with_fewer_waits_for_the_machine():
-    when = middle("single", workers=1)
-    record = run("single", PlannedEvent(at=when, node=0, action="dies for 50 ms"), workers=1)
+def test_non_resizable_strategy_waits_for_node():
+    when = time_into_run("single", workers=1)
+    record = run("single", InjectedFault(at=when, node=0, action="dies for 50 ms"), workers=1)
     (restart,) = record.restarts
     assert restart.resumed == pytest.approx(when + 0.05 + RESTART)
     with pytest.raises(RankFailed, match="node-0 will not all come back"):
-        run("single", PlannedEvent(at=when, node=0, action="dies"), workers=1)
+        run("single", InjectedFault(at=when, node=0, action="dies"), workers=1)
 
 
 @pytest.mark.parametrize("does", ["leaves", "joins"])
-def test_who_leaves_or_joins_costs_no_work(does):
-    record = run("synchronous", PlannedEvent(at=middle("synchronous", 0.3), node=2, action=does))
+def test_graceful_leave_or_join_loses_no_work(does):
+    record = run("synchronous", InjectedFault(at=time_into_run("synchronous", 0.3), node=2, action=does))
     (restart,) = record.restarts
     assert restart.lost_work == 0 and restart.workers == (2 if does == "leaves" else 3)
-    assert len(split(record).finished()) == STEPS
+    assert len(break_down_run(record).finished_steps()) == STEPS
 
 
 @pytest.mark.parametrize("text", ["async_sgd", "apam", "adpsgd", "local_sgd", "cocod_sgd", "dasgd", "diloco:period=5"])
 @pytest.mark.parametrize("node", [0, 2])
-def test_the_others_go_on_where_a_method_survives(text, node):
-    record = run(text, PlannedEvent(at=middle(text, 0.3), node=node, action="dies"))
+def test_fault_tolerant_strategy_continues_without_restart(text, node):
+    record = run(text, InjectedFault(at=time_into_run(text, 0.3), node=node, action="dies"))
     assert not record.restarts and list(record.lost) == [node]
     left = [result for rank, result in enumerate(record.results[:3]) if rank != node]
     assert record.results[node] is None
@@ -83,29 +83,29 @@ def test_the_others_go_on_where_a_method_survives(text, node):
 
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd"])
 def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
-    event = PlannedEvent(at=middle(text, 0.3), node=0, action="dies")
-    record = run(text, event, task=Digits(), targets=Targets(evaluate_every=STEPS))
+    event = InjectedFault(at=time_into_run(text, 0.3), node=0, action="dies")
+    record = run(text, event, task=Digits(), targets=StoppingTargets(evaluate_every=STEPS))
     assert record.results[1]["metric"]["accuracy"] > 0 and not record.results[2]["metric"]
 
 
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd", "local_sgd"])
-def test_a_lost_worker_comes_back_with_the_state_of_a_peer(text):
-    when = middle(text, 0.2)
-    event = PlannedEvent(at=when, node=1, action=f"dies for {when!r} s")
+def test_returning_worker_receives_peer_state(text):
+    when = time_into_run(text, 0.2)
+    event = InjectedFault(at=when, node=1, action=f"dies for {when!r} s")
     record = run(text, event, steps=4 * STEPS)
     (restart,) = record.restarts
     assert (restart.workers, restart.lost_work, restart.why) == (3, 0, "node-1 joined")
     assert 0 < restart.resumed - restart.time < RESTART  # a message with the state, no restart
-    assert len(split(record).finished()) == 4 * STEPS
+    assert len(break_down_run(record).finished_steps()) == 4 * STEPS
     assert record.results[1] is not None
 
 
-def test_machines_that_die_faster_than_checkpoints_are_made_end_the_run():
+def test_repeated_failures_before_checkpoint_raise():
     with pytest.raises(RankFailed, match="times again with step 0"):
-        run("synchronous", PlannedEvent(every=middle("synchronous", 0.05), node="all", action="dies for 1 us"))
+        run("synchronous", InjectedFault(every=time_into_run("synchronous", 0.05), node="all", action="dies for 1 us"))
 
 
-def test_a_program_that_saves_nothing_ends_with_its_machine():
-    cluster = CLUSTER.model_copy(update={"events": (PlannedEvent(at=0.5, node=1, action="dies"),)})
+def test_node_failure_without_checkpoints_raises():
+    cluster = CLUSTER.model_copy(update={"events": (InjectedFault(at=0.5, node=1, action="dies"),)})
     with pytest.raises(RankFailed, match=r"node-1, the machine of rank 1, dies at t = 500 ms"):
         SimulatedEngine().run(lambda ctx: ctx.clock.sleep(1.0), cluster, workers=2)

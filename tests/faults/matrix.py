@@ -1,7 +1,7 @@
-"""The table of faults, engines and methods, and how one cell of it is run.
+"""The matrix of faults, engines and strategies, and the runner for one cell.
 
-A fault is a line of FAULTS. One that does not happen inside a worker, such as a full disk, gives `around`: a context
-manager that gets the folder of the cell and yields the run's `Checkpoints`, or None.
+Each fault is an entry of `FAULTS`. Faults outside a worker, such as a full disk, provide `setup`: a context manager
+that takes the cell's folder and yields the run's `CheckpointConfig`, or None.
 """
 
 import multiprocessing
@@ -24,17 +24,17 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.trace.log import RunRecord
 from geartrain.strategies import parse
-from geartrain.training.checkpoint.manager import Checkpoints, checkpoints, latest
-from geartrain.training.trainer import Training
-from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW, STEP, Faulty
+from geartrain.training.checkpoint.manager import CheckpointConfig, latest_checkpoint, list_checkpoints
+from geartrain.training.trainer import Trainer
+from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW_STEP_SECONDS, STEP, FaultyTask
 
 CLUSTER, WORKERS, STEPS = load_cluster("ethernet-1g"), 3, 8
-SOON = 15.0
-"""Seconds from a fault to the end of its run, or of what it takes besides; with the default patience."""
+MAX_DETECTION_SECONDS = 15.0
+"""Seconds allowed from a fault to the end of the run, beyond its own work, at the default timeout."""
 
 ENGINES = {"real": RealEngine, "emulated": EmulatedEngine, "simulated": SimulatedEngine}
-PROCESSES = ("real", "emulated")
-METHODS = (
+PROCESS_ENGINES = ("real", "emulated")
+STRATEGIES = (
     "synchronous",
     "parameter_server",
     "peer_to_peer",
@@ -46,64 +46,64 @@ METHODS = (
     "dear",
 )
 
-Around = Callable[[Path], AbstractContextManager[Checkpoints | None]]
+FaultSetup = Callable[[Path], AbstractContextManager[CheckpointConfig | None]]
 
 
 @contextmanager
-def full_disk(folder: Path) -> Iterator[Checkpoints]:
+def full_disk(folder: Path) -> Iterator[CheckpointConfig]:
     """Checkpoints go to a disk of 16 KiB, which only root can make."""
     disk = folder / "disk"
     disk.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16k", "tmpfs", disk], capture_output=True).returncode:
         pytest.skip("this user cannot make a small disk")
     try:
-        yield Checkpoints(folder=disk, every=STEP + 1)
+        yield CheckpointConfig(folder=disk, every=STEP + 1)
     finally:
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What goes wrong.
+    """An injected fault and its expected effect.
 
     Attributes:
-        name: as in the docs; what `Faulty` knows.
-        says: the true cause, to be found in the error, or in what the record says of the lost worker.
-        engines: on which it can happen. Simulated ranks are threads of one process: what ends one ends the program.
-        harmless: the run takes all of its steps.
-        parent: it hits the process that runs the ranks, and ends the run.
-        everybody: any worker may be the first to meet it.
+        name: Name used in the docs and by `FaultyTask`.
+        expected_message: Regex for the root cause in the error or in the record of the lost worker.
+        engines: Engines it applies to. Simulated ranks share a process and cannot be killed separately.
+        harmless: Whether the run completes all steps.
+        parent: Whether it hits the parent process and ends the run.
+        any_rank: Whether any worker may hit it first.
     """
 
     name: str
-    says: str = ""
+    expected_message: str = ""
     engines: tuple[str, ...] = tuple(ENGINES)
     harmless: bool = False
     parent: bool = False
-    everybody: bool = False
-    around: Around = lambda folder: nullcontext()
+    any_rank: bool = False
+    setup: FaultSetup = lambda folder: nullcontext()
 
 
 FAULTS = (
-    Fault("killed", r"rank 1 \(worker\) was killed by SIGKILL|was killed by SIGKILL in step", PROCESSES),
-    Fault("stopped", "was stopped by a signal", PROCESSES),
+    Fault("killed", r"rank 1 \(worker\) was killed by SIGKILL|was killed by SIGKILL in step", PROCESS_ENGINES),
+    Fault("stopped", "was stopped by a signal", PROCESS_ENGINES),
     Fault("spins", r"has been in a loop without progress"),
     Fault("waits for a value", r"has been in a loop without progress"),
     Fault("raises", r"rank 1.* raised ValueError.*injected"),
     Fault("leaves early", r"rank 1 \(worker\) left early in step \d+, with exit status 0"),
     Fault("gets NaN", "worker 1 became nan"),
     Fault("is slow", harmless=True),
-    Fault(FULL_DISK, "cannot write .*No space left on device", everybody=True, around=full_disk),
+    Fault(FULL_DISK, "cannot write .*No space left on device", any_rank=True, setup=full_disk),
     Fault(DAMAGED, harmless=True),
     Fault("SIGINT", "SIGINT|keyboard", parent=True),
-    Fault("SIGTERM", "SIGTERM", PROCESSES, parent=True),
+    Fault("SIGTERM", "SIGTERM", PROCESS_ENGINES, parent=True),
     Fault("SIGKILL", parent=True),
 )
 
 
 @dataclass(frozen=True)
-class Found:
-    """What came of a cell.
+class CellResult:
+    """The result of one cell of the fault matrix.
 
     Attributes:
         how: "ends", "goes on", or "goes on without it".
@@ -117,39 +117,39 @@ class Found:
         return f"{self.how}, {self.seconds:.0f} s"
 
 
-def run_cell(fault: Fault, engine: str, method: str, folder: Path) -> Found:
+def run_cell(fault: Fault, engine: str, method: str, folder: Path) -> CellResult:
     """Run a cell and check that it ended as it must; AssertionError says what was wrong."""
-    task = Faulty(fault=fault.name, folder=str(folder), parent=os.getpid())
+    task = FaultyTask(fault=fault.name, folder=str(folder), parent=os.getpid())
     if fault.name == "SIGKILL":
         return _killed_parent(task, engine, method, folder)
-    with fault.around(folder) as saves:
+    with fault.setup(folder) as saves:
         if fault.name == DAMAGED:
             saves = _damaged(task, engine, method, folder)
         record, error = _run(task, engine, method, saves)
         ended = time.monotonic()
-    found = Found(_judge(fault, record, error), ended - float((folder / "moment").read_text()))
-    assert found.seconds < SOON + SLOW * (fault.name == "is slow"), found
+    found = CellResult(_check_outcome(fault, record, error), ended - float((folder / "moment").read_text()))
+    assert found.seconds < MAX_DETECTION_SECONDS + SLOW_STEP_SECONDS * (fault.name == "is slow"), found
     _check_nothing_is_left(folder)
     return found
 
 
-def _damaged(task: Faulty, engine: str, method: str, folder: Path) -> Checkpoints:
-    """Run once, damage the last checkpoint, and go on from the one before it."""
+def _damaged(task: FaultyTask, engine: str, method: str, folder: Path) -> CheckpointConfig:
+    """Run once, corrupt the last checkpoint and return options that resume from the previous one."""
     saves = folder / "saved"
-    _, error = _run(task, engine, method, Checkpoints(folder=saves, every=STEP))
+    _, error = _run(task, engine, method, CheckpointConfig(folder=saves, every=STEP))
     assert error is None, error
-    last = checkpoints(saves)[-1]
+    last = list_checkpoints(saves)[-1]
     file = max(last.rglob("*.distcp"), key=lambda path: path.stat().st_size)
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with pytest.warns(UserWarning, match=f"{last.name}.*the one before it is used"):
-        return Checkpoints(folder=saves, every=STEP, resume=latest(saves))
+        return CheckpointConfig(folder=saves, every=STEP, resume=latest_checkpoint(saves))
 
 
 def _run(
-    task: Faulty, engine: str, method: str, checkpoints: Checkpoints | None = None
+    task: FaultyTask, engine: str, method: str, checkpoints: CheckpointConfig | None = None
 ) -> tuple[RunRecord | None, RunError | None]:
     strategy = parse(method)
-    training = Training(strategy=strategy, task=task, steps=STEPS, batch=8 * WORKERS, checkpoints=checkpoints)
+    training = Trainer(strategy=strategy, task=task, steps=STEPS, batch=8 * WORKERS, checkpoints=checkpoints)
     try:
         services = strategy.roles(WORKERS).services
         return ENGINES[engine]().run(training, CLUSTER, workers=WORKERS, services=services), None
@@ -157,47 +157,47 @@ def _run(
         return None, error
 
 
-def _judge(fault: Fault, record: RunRecord | None, error: RunError | None) -> str:
+def _check_outcome(fault: Fault, record: RunRecord | None, error: RunError | None) -> str:
     if fault.harmless:
         assert error is None and record is not None, error
         assert [len(result["losses"]) for result in record.results[:WORKERS]] == [STEPS] * WORKERS
         return "continues"
     if fault.parent:
-        assert record is not None and re.search(fault.says, record.interrupted or ""), (record, error)
+        assert record is not None and re.search(fault.expected_message, record.interrupted or ""), (record, error)
         return "ends"
     if record is not None:
-        assert re.search(fault.says, record.lost.get(RANK, "")), record.lost
+        assert re.search(fault.expected_message, record.lost.get(RANK, "")), record.lost
         assert len(record.results[0]["losses"]) == STEPS
         return "continues without it"
-    assert re.search(fault.says, str(error)), error
-    assert fault.everybody or error.rank == RANK, error
+    assert re.search(fault.expected_message, str(error)), error
+    assert fault.any_rank or error.rank == RANK, error
     return "ends"
 
 
-def _killed_parent(task: Faulty, engine: str, method: str, folder: Path) -> Found:
+def _killed_parent(task: FaultyTask, engine: str, method: str, folder: Path) -> CellResult:
     """A process of its own runs the ranks and is killed by one of them."""
     parent = multiprocessing.get_context("forkserver").Process(target=_be_parent, args=(task, engine, method))
     parent.start()
     parent.join(100)  # a new process loads PyTorch first
     assert parent.exitcode == -signal.SIGKILL, parent.exitcode
     _check_nothing_is_left(folder)
-    return Found("ends", time.monotonic() - float((folder / "moment").read_text()))
+    return CellResult("ends", time.monotonic() - float((folder / "moment").read_text()))
 
 
-def _be_parent(task: Faulty, engine: str, method: str) -> None:
-    _run(Faulty(fault=task.fault, folder=task.folder, parent=os.getpid()), engine, method)
+def _be_parent(task: FaultyTask, engine: str, method: str) -> None:
+    _run(FaultyTask(fault=task.fault, folder=task.folder, parent=os.getpid()), engine, method)
 
 
 def _check_nothing_is_left(folder: Path) -> None:
     """All processes of the ranks end within seconds."""
     processes = {int(path.read_text()) for path in folder.glob("process-*")} - {os.getpid()}
     end = time.monotonic() + 5
-    while (left := [pid for pid in processes if _runs(pid)]) and time.monotonic() < end:
+    while (left := [pid for pid in processes if _is_running(pid)]) and time.monotonic() < end:
         time.sleep(0.05)
     assert not left
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:

@@ -14,10 +14,10 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.training.core.worker import Batch, Batches
 
 RANK, STEP = 1, 3
-SLOW = 12.0
-"""Seconds that the slow worker takes for its step: longer than the engines' patience."""
+SLOW_STEP_SECONDS = 12.0
+"""Duration of the slow worker's step, longer than the engines' timeout."""
 FULL_DISK, DAMAGED = "finds the disk full", "finds a damaged checkpoint"
-"""Faults that it meets when it saves its state, or loads it."""
+"""Faults that occur while saving or loading state."""
 
 
 def spin() -> None:
@@ -33,28 +33,28 @@ def raise_error() -> None:
     raise ValueError("injected")
 
 
-MISDEEDS: dict[str, Callable[[], object]] = {
+FAULT_ACTIONS: dict[str, Callable[[], object]] = {
     "killed": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "stopped": lambda: os.kill(os.getpid(), signal.SIGSTOP),
     "spins": spin,
     "waits for a value": wait_for_a_value,
     "raises": raise_error,
     "leaves early": sys.exit,
-    "is slow": lambda: time.sleep(SLOW),
+    "is slow": lambda: time.sleep(SLOW_STEP_SECONDS),
     FULL_DISK: lambda: None,
     DAMAGED: lambda: None,
 }
-"""What the worker does before it gets its batch; "gets NaN" changes the batch."""
+"""Actions that the faulty worker runs before taking its batch. "gets NaN" alters the batch instead."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Faulty(Digits):
-    """Handwritten digits, and a fault.
+class FaultyTask(Digits):
+    """The digits task with an injected fault.
 
     Args:
-        fault: one of MISDEEDS, "gets NaN", or the name of a signal that it sends to `parent`.
-        folder: where workers leave the ids of their processes, and the faulty one the moment.
-        parent: process that runs the ranks.
+        fault: A key of `FAULT_ACTIONS`, "gets NaN", or the name of a signal to send to `parent`.
+        folder: Folder for the workers' PIDs and the time of the fault.
+        parent: PID of the process that runs the ranks.
     """
 
     name = "faulty"
@@ -72,7 +72,7 @@ class Faulty(Digits):
 class FaultyBatches(Batches):
     """The batches of the faulty worker."""
 
-    def __init__(self, inner: Batches, task: Faulty) -> None:
+    def __init__(self, inner: Batches, task: FaultyTask) -> None:
         self._inner, self._task, self._step = inner, task, 0
 
     def take(self, num_samples: int | None = None) -> Batch:
@@ -82,8 +82,8 @@ class FaultyBatches(Batches):
             return batch
         Path(self._task.folder, "moment").write_text(str(time.monotonic()))
         fault = self._task.fault
-        if fault in MISDEEDS:
-            MISDEEDS[fault]()
+        if fault in FAULT_ACTIONS:
+            FAULT_ACTIONS[fault]()
         elif fault == "gets NaN":
             return replace(batch, inputs=torch.full_like(batch.inputs, torch.nan))
         else:

@@ -1,8 +1,8 @@
-"""Every fault, on every engine and with nine methods, ends in recovery or in the true cause within seconds.
+"""Checks that each fault, engine and strategy recovers or reports the root cause within seconds.
 
-`make slow` runs all of it and leaves the table in build/faults.md; with GEARTRAIN_REWRITE_DOCS=1 also in the docs. Give
-a part of it by -k, e.g. `pytest -m slow tests/faults -k "stopped and real"`: what other parts have found stays in the
-table. Without build/faults.json it begins anew.
+`make slow` runs the full matrix and writes build/faults.md, and with GEARTRAIN_REWRITE_DOCS=1 also the docs. Select
+cells with -k, as in `pytest -m slow tests/faults -k "stopped and real"`. Results accumulate in build/faults.json.
+Delete it to start over.
 """
 
 import json
@@ -13,25 +13,27 @@ from pathlib import Path
 
 import pytest
 
-from tests.engines.emulated.possible import why_not
-from tests.faults.matrix import ENGINES, FAULTS, METHODS, Fault, Found, run_cell
+from tests.engines.emulated.support import emulation_skip_reason
+from tests.faults.matrix import ENGINES, FAULTS, STRATEGIES, CellResult, Fault, run_cell
 
 ROOT = Path(__file__).parents[2]
-PAGE, TABLE, KEPT = ROOT / "docs" / "errors.md", ROOT / "build" / "faults.md", ROOT / "build" / "faults.json"
+PAGE, TABLE, RESULTS_FILE = ROOT / "docs" / "errors.md", ROOT / "build" / "faults.md", ROOT / "build" / "faults.json"
 
-Cells = dict[tuple[str, str, str], Found | str]
-"""(fault, engine, method) -> what came of it."""
+Cells = dict[tuple[str, str, str], CellResult | str]
+"""Results keyed by `(fault, engine, strategy)`."""
 FAILED = "**failed**"
-"""Of a cell that did not end as it should: it stays in the table."""
+"""Table entry for a cell that did not end as expected."""
 
 
 @pytest.fixture
 def cells() -> Iterator[Cells]:
-    """What was found, also before; written down after each cell."""
-    found: Cells = {tuple(cell): text for cell, text in json.loads(KEPT.read_text())} if KEPT.exists() else {}
+    """Yield the accumulated results and save them after each cell."""
+    found: Cells = (
+        {tuple(cell): text for cell, text in json.loads(RESULTS_FILE.read_text())} if RESULTS_FILE.exists() else {}
+    )
     yield found
     TABLE.parent.mkdir(exist_ok=True)
-    KEPT.write_text(json.dumps([[cell, str(what)] for cell, what in found.items()], indent=0))
+    RESULTS_FILE.write_text(json.dumps([[cell, str(what)] for cell, what in found.items()], indent=0))
     TABLE.write_text(tables(found), encoding="utf-8")
     if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
         text = PAGE.read_text(encoding="utf-8")
@@ -40,12 +42,15 @@ def cells() -> Iterator[Cells]:
 
 
 def tables(found: Cells) -> str:
-    """A table for each engine: faults down, methods across."""
+    """Render one table per engine, with faults as rows and strategies as columns."""
     parts = []
     for engine in ENGINES:
-        rows = [f"| {engine} | {' | '.join(f'`{method}`' for method in METHODS)} |", "|---" * (len(METHODS) + 1) + "|"]
+        rows = [
+            f"| {engine} | {' | '.join(f'`{method}`' for method in STRATEGIES)} |",
+            "|---" * (len(STRATEGIES) + 1) + "|",
+        ]
         for fault in [fault for fault in FAULTS if engine in fault.engines]:
-            row = [str(found.get((fault.name, engine, method), "not run")) for method in METHODS]
+            row = [str(found.get((fault.name, engine, method), "not run")) for method in STRATEGIES]
             name = f"{fault.name} to the parent" if fault.parent else f"a worker {fault.name}"
             rows.append(f"| {name} | {' | '.join(row)} |")
         parts.append("\n".join(rows))
@@ -55,7 +60,7 @@ def tables(found: Cells) -> str:
 @pytest.mark.slow
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", STRATEGIES)
 @pytest.mark.parametrize(
     ("engine", "fault"),
     [
@@ -65,16 +70,18 @@ def tables(found: Cells) -> str:
         if engine in fault.engines
     ],
 )
-def test_cell(fault: Fault, engine: str, method: str, cells: Cells, tmp_path: Path) -> None:
-    if engine == "emulated" and (reason := why_not()):
+def test_fault_recovers_or_reports_root_cause(
+    fault: Fault, engine: str, method: str, cells: Cells, tmp_path: Path
+) -> None:
+    if engine == "emulated" and (reason := emulation_skip_reason()):
         pytest.skip(reason)
     cells[fault.name, engine, method] = FAILED
     cells[fault.name, engine, method] = run_cell(fault, engine, method, tmp_path)
 
 
-def test_tables_tell_which_cells_were_not_run() -> None:
-    found: Cells = {("killed", "real", "synchronous"): Found("ends", 1.2), ("killed", "real", "diloco"): FAILED}
+def test_tables_mark_cells_that_were_not_run() -> None:
+    found: Cells = {("killed", "real", "synchronous"): CellResult("ends", 1.2), ("killed", "real", "diloco"): FAILED}
     real, emulated, simulated = tables(found).split("\n\n")
     row = real.splitlines()[2]
     assert row.startswith("| a worker killed | ends, 1 s | not run |") and "| **failed** |" in row
-    assert emulated.count("not run") == len(FAULTS) * len(METHODS) and "SIGTERM" not in simulated
+    assert emulated.count("not run") == len(FAULTS) * len(STRATEGIES) and "SIGTERM" not in simulated

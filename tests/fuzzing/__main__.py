@@ -1,4 +1,4 @@
-"""Runs thousands of mutated commands and tells each different fault once."""
+"""Run thousands of mutated commands and report each distinct failure once."""
 
 import argparse
 import random
@@ -9,11 +9,11 @@ import traceback
 from collections import Counter
 from pathlib import Path
 
-from tests.fuzzing.commands import CASES, LIMIT, run
+from tests.fuzzing.commands import CASES, CPU_TIME_LIMIT, run
 
 
-def hunt(name, count, first=0):
-    """Faults by the place where they came from."""
+def fuzz_case(name, count, first=0):
+    """Fuzz one case, group failures by source location and return their total."""
     found, codes, slowest = Counter(), Counter(), (0.0, None)
     with tempfile.TemporaryDirectory() as folder:
         for seed in range(first, first + count):
@@ -43,8 +43,8 @@ if __name__ == "__main__":
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"of {', '.join(CASES)}; all if none is given")
     parser.add_argument("--count", type=int, default=100, help="inputs of each case (default: 100)")
     parser.add_argument("--first", type=int, default=0, help="seed of the first one (default: 0)")
-    parser.epilog = f"A fault is an exception, an exit code above 2, or more than {LIMIT:g} s of computing."
+    parser.epilog = f"A fault is an exception, an exit code above 2, or more than {CPU_TIME_LIMIT:g} s of computing."
     given = parser.parse_args()
     if unknown := set(given.cases) - set(CASES):
         parser.error(f"no case is called {', '.join(sorted(unknown))}")
-    sys.exit(min(1, sum(hunt(name, given.count, given.first) for name in given.cases or CASES)))
+    sys.exit(min(1, sum(fuzz_case(name, given.count, given.first) for name in given.cases or CASES)))

@@ -1,10 +1,7 @@
-"""Commands on inputs that were valid before somebody touched them, run inside this process.
+"""Fuzz cases that run CLI commands in-process on mutated inputs.
 
-    case = CASES["cluster"];   left = run(case, random, folder)
-
-Each case writes what it needs into the folder and returns the arguments of a command. A command may do what it was
-asked or refuse it; an exception, an exit code that docs/cli.md does not have, or more than `LIMIT` seconds of computing
-is a fault.
+Each case writes its files to a folder and returns command arguments. A command may succeed or reject the input. An
+exception, an exit code not in docs/cli.md, or more than `CPU_TIME_LIMIT` seconds of CPU time is a failure.
 """
 
 import contextlib
@@ -17,13 +14,13 @@ from functools import cache
 from pathlib import Path
 
 from geartrain.cli import main
-from geartrain.common.resource_limits import MOST_RANKS
-from geartrain.perf.compute.profile import SHIPPED
+from geartrain.common.resource_limits import MAX_RANKS
+from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR
 from tests.analysis.report.run_folders import make_record, write_run
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]
-LIMIT = 5.0
+CPU_TIME_LIMIT = 5.0
 """Seconds of computing that a case may take."""
 
 MODEL = """
@@ -126,14 +123,14 @@ def workload(random, folder):
     return ["predict", "--workload", mutations.text(random, f"{_model(folder)}:{settings}"), "--ranks", "1"]
 
 
-def _modest(mutated, number, most):
-    """What was mutated; anew where it asks for something sound but large, which rightly computes for longer.
+def _mutate_within_limit(mutated, number, most):
+    """Return a mutation, redrawing those that are valid but large enough to be legitimately slow.
 
-    A number above `most` is large, one above `MOST_RANKS` is refused.
+    Numbers above `most` count as large, while those above `MAX_RANKS` are rejected by the command.
     """
     while True:
         text = mutated()
-        if not any(most < int(found) <= MOST_RANKS for found in re.findall(number, text) if len(found) < 9):
+        if not any(most < int(found) <= MAX_RANKS for found in re.findall(number, text) if len(found) < 9):
             return text
 
 
@@ -141,7 +138,7 @@ def configuration(random, folder):
     config = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "vocab_size": 64, "n_positions": 8}
     llama = {"model_type": "llama", "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     llama |= {"intermediate_size": 32, "vocab_size": 64, "max_position_embeddings": 8}
-    text = _modest(lambda: mutations.data(random, random.choice((config, llama))), r'_layers?": (\d+)', 16)
+    text = _mutate_within_limit(lambda: mutations.data(random, random.choice((config, llama))), r'_layers?": (\d+)', 16)
     (folder / "config.json").write_text(text, encoding="utf-8")
     return ["predict", "--workload", f"hf:{folder / 'config.json'}", "--ranks", "1"]
 
@@ -152,7 +149,7 @@ def compute(random, folder):
 
 
 def profile(random, folder):
-    data = json.loads((SHIPPED / random.choice(("v100.json", "a100.json"))).read_text())
+    data = json.loads((BUILTIN_PROFILES_DIR / random.choice(("v100.json", "a100.json"))).read_text())
     data["table"] = _times()
     (folder / "device.json").write_text(mutations.data(random, data), encoding="utf-8")
     return ["predict", "--workload", _model(folder), "--ranks", "1,2", "--compute", f"profile:{folder / 'device.json'}"]
@@ -172,7 +169,9 @@ def _times():
 
 def sweep(random, folder):
     several = range(random.choice((1, 1, 2)))
-    vary = [_modest(lambda: mutations.text(random, random.choice(VARIED)), r"(\d+)", 9_999) for _ in several]
+    vary = [
+        _mutate_within_limit(lambda: mutations.text(random, random.choice(VARIED)), r"(\d+)", 9_999) for _ in several
+    ]
     flags = [part for text in vary for part in ("--vary", text)]
     return ["sweep", "--workload", _model(folder), "--strategies", "synchronous,dear", "--ranks", "2", *flags]
 
@@ -231,13 +230,13 @@ def report(random, folder):
     elif name == "compare.json":
         (where.parent / name).write_text(mutations.data(random, [summary, summary]), encoding="utf-8")
     else:
-        (where / name).write_bytes(mutations.damaged(random, _run_files()[name]))
+        (where / name).write_bytes(mutations.corrupt_bytes(random, _run_files()[name]))
     return ["report", str(where.parent)]
 
 
 def plan(random, folder):
     text = "--ranks 2 --batch 8 --min-efficiency 0.5 --cluster ethernet-1g"
-    flags = _modest(lambda: mutations.text(random, text), r"--ranks (\d+)", 99)
+    flags = _mutate_within_limit(lambda: mutations.text(random, text), r"--ranks (\d+)", 99)
     return ["plan", "--workload", _model(folder), *flags.split(" ")]
 
 
@@ -250,22 +249,22 @@ CASES = {
 }
 
 
-class TooLong(BaseException):
+class CPUTimeExceeded(BaseException):
     """A case computes longer than it may."""
 
 
 @contextlib.contextmanager
-def limited(given):
-    """What runs inside may compute for `LIMIT` seconds; `given` is told where it does not keep to them."""
+def cpu_time_limit(given):
+    """Limit the enclosed code to `CPU_TIME_LIMIT` seconds, naming `given` on failure."""
     before = signal.signal(signal.SIGPROF, _too_long)
-    signal.setitimer(signal.ITIMER_PROF, LIMIT)
+    signal.setitimer(signal.ITIMER_PROF, CPU_TIME_LIMIT)
     begin = time.process_time()
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, before)
-    assert time.process_time() - begin < LIMIT, f"{given} computed for {time.process_time() - begin:.1f} s"
+    assert time.process_time() - begin < CPU_TIME_LIMIT, f"{given} computed for {time.process_time() - begin:.1f} s"
 
 
 def run(case, random, folder):
@@ -273,7 +272,7 @@ def run(case, random, folder):
     args = case(random, folder)
     out, err = io.StringIO(), io.StringIO()
     code = 0
-    with limited(args), contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+    with cpu_time_limit(args), contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
             main([arg for arg in args if arg])
         except SystemExit as left:
@@ -282,4 +281,4 @@ def run(case, random, folder):
 
 
 def _too_long(number, frame):
-    raise TooLong
+    raise CPUTimeExceeded

@@ -1,4 +1,4 @@
-"""Valid inputs made wrong: bytes, numbers and words of texts, nodes of plain data. All from one generator's draws."""
+"""Seeded random mutations of text, JSON data and bytes."""
 
 import json
 import re
@@ -50,11 +50,11 @@ VALUES = (
 def text(random, given):
     """A text with one to four edits."""
     for _ in range(random.choice((1, 1, 1, 2, 4))):
-        given = random.choice((_number, _number, _mark, _cut, _twice, _line, _word, _byte))(random, given)
+        given = random.choice((_number, _number, _mark, _cut, _repeat_span, _line, _word, _byte))(random, given)
     return given
 
 
-def _spot(random, given):
+def _random_offset(random, given):
     return random.randrange(len(given) + 1)
 
 
@@ -75,23 +75,23 @@ def _word(random, given):
 
 
 def _mark(random, given):
-    at = _spot(random, given)
+    at = _random_offset(random, given)
     return given[:at] + random.choice(MARKS) + given[at:]
 
 
 def _cut(random, given):
-    at = _spot(random, given)
+    at = _random_offset(random, given)
     return given[:at] if random.random() < 0.3 else given[:at] + given[at + random.choice((1, 2, 10)) :]
 
 
-def _twice(random, given):
-    at = _spot(random, given)
+def _repeat_span(random, given):
+    at = _random_offset(random, given)
     piece = given[at : at + random.choice((1, 5, 40))]
     return given[:at] + piece * random.choice((2, 2, 50)) + given[at:]
 
 
 def _line(random, given):
-    """A line goes, comes twice, or stands elsewhere."""
+    """Delete, duplicate or move a line."""
     lines = given.split("\n")
     one = lines.pop(random.randrange(len(lines)))
     for _ in range(random.choice((0, 1, 2))):
@@ -112,7 +112,7 @@ def data(random, given):
         return text(random, json.dumps(given))
     given = json.loads(json.dumps(given))
     for _ in range(random.choice((1, 1, 2, 3))):
-        places = list(_places(given))
+        places = list(_walk_nodes(given))
         if not places:
             break
         holder, key = random.choice(places)
@@ -126,18 +126,18 @@ def data(random, given):
     return json.dumps(given)
 
 
-def _places(given):
+def _walk_nodes(given):
     """(table or list, key) of every node."""
     items = (
         list(given.items()) if isinstance(given, dict) else list(enumerate(given)) if isinstance(given, list) else []
     )
     for key, value in items:
         yield given, key
-        yield from _places(value)
+        yield from _walk_nodes(value)
 
 
-def damaged(random, content):
-    """Bytes of a file: some flipped, a stretch cut out, or its end gone."""
+def corrupt_bytes(random, content):
+    """Return `content` with bytes flipped, a range removed or the end truncated."""
     found = bytearray(content)
     for _ in range(random.choice((1, 8, 64))):
         if found:

@@ -1,6 +1,6 @@
-"""Mutated inputs: commands and parsers do what they were asked or refuse it, in seconds, and never in a traceback.
+"""Tests that commands and parsers accept or reject mutated inputs quickly and without a traceback.
 
-`python -m tests.fuzzing` hunts for faults and tells each place once; what it prints as a seed goes into `FOUND`.
+`python -m tests.fuzzing` searches for new failures. Add the seeds that it prints to `REGRESSION_SEEDS`.
 """
 
 import random
@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import GeartrainError
-from tests.fuzzing.commands import CASES, limited, run
+from tests.fuzzing.commands import CASES, cpu_time_limit, run
 from tests.fuzzing.parsers import PARSERS
 
-FOUND = [
+REGRESSION_SEEDS = [
     ("report", 48),
     ("compute", 132),
     ("configuration", 1),
@@ -27,7 +27,7 @@ FOUND = [
 ]
 """Inputs that once ended in a traceback."""
 
-FOUND_BY_PARSERS = {"checkpoints": [1180]}
+PARSER_REGRESSION_SEEDS = {"checkpoints": [1180]}
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # a command may warn; elsewhere tests fail for it
 EXIT_CODES = (0, 1, 2)
@@ -44,8 +44,8 @@ def check(name, seed, folder):
     assert code == 0 or told, f"{args} failed in silence"
 
 
-@pytest.mark.parametrize(("name", "seed"), FOUND)
-def test_what_was_found(name, seed, folder):
+@pytest.mark.parametrize(("name", "seed"), REGRESSION_SEEDS)
+def test_regression_seeds_do_not_crash(name, seed, folder):
     check(name, seed, folder)
 
 
@@ -53,25 +53,25 @@ def test_what_was_found(name, seed, folder):
 @pytest.mark.parametrize("name", [name for name in CASES if name != "figures"])
 @settings(max_examples=6)
 @given(seed=st.integers(0, 2**32))
-def test_a_few(name, folder, seed):
+def test_commands_handle_mutated_inputs(name, folder, seed):
     check(name, seed, folder)
 
 
 def read(name, seeds, folder):
     for seed in seeds:
-        with limited(f"{name}/{seed}"), suppress(GeartrainError):
+        with cpu_time_limit(f"{name}/{seed}"), suppress(GeartrainError):
             PARSERS[name](random.Random(f"{name}/{seed}"), folder)
 
 
 @pytest.mark.parametrize("name", PARSERS)
-def test_parsers_read_or_refuse(name, folder):
-    read(name, [*range(30), *FOUND_BY_PARSERS.get(name, ())], folder)
+def test_parsers_handle_mutated_inputs(name, folder):
+    read(name, [*range(30), *PARSER_REGRESSION_SEEDS.get(name, ())], folder)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", PARSERS)
-def test_parsers_read_or_refuse_ten_thousand(name, folder):
+def test_parsers_handle_ten_thousand_mutated_inputs(name, folder):
     read(name, range(10_000 // len(PARSERS)), folder)
 
 
@@ -80,5 +80,5 @@ def test_parsers_read_or_refuse_ten_thousand(name, folder):
 @pytest.mark.parametrize("name", CASES)
 @settings(max_examples=-(-10_000 // len(CASES)))
 @given(seed=st.integers(0, 2**32))
-def test_ten_thousand(name, folder, seed):
+def test_commands_handle_ten_thousand_mutated_inputs(name, folder, seed):
     check(name, seed, folder)

@@ -1,11 +1,11 @@
-"""Model definitions: parameters and arithmetic by the literature, and that traced workloads become tasks."""
+"""Tests of the model presets against published parameter and FLOP counts, and of their tasks."""
 
 import pytest
 import torch
 
-from geartrain.common.errors import UnknownName
+from geartrain.common.errors import UnknownNameError
 from geartrain.models import PRESETS, WORKLOAD_SOURCES, WORKLOADS, get_workload
-from geartrain.models.settings import of_their_kind
+from geartrain.models.options import resolve_model_options
 from geartrain.models.tasks import get_task
 from geartrain.models.zoo.alexnet import alexnet
 from geartrain.models.zoo.googlenet import googlenet
@@ -13,8 +13,8 @@ from geartrain.models.zoo.inception import inception_v3
 from geartrain.models.zoo.resnet import resnet50
 from geartrain.models.zoo.vgg import vgg16
 
-# Multiply-adds of convolutions and linear layers on one picture of 224x224, for Inception v3 of 299x299.
-IMAGE_PRODUCTS = {
+# Multiply-adds of convolutions and linear layers on one 224x224 image (299x299 for Inception v3).
+IMAGE_MULTIPLY_ADDS = {
     "alexnet": 714_188_480,
     "vgg16": 15_470_264_320,
     "googlenet": 1_582_671_872,
@@ -23,7 +23,7 @@ IMAGE_PRODUCTS = {
     "resnet50": 4_089_184_256,
     "resnet152": 11_513_626_624,
 }
-# Width, depth, tokens, inner width of the two (gated: three) linear maps together, scores per token.
+# Hidden size, layers, sequence length, intermediate size times the MLP's linear layers, logits per token.
 TRANSFORMERS = {
     "bert-base": (768, 12, 128, 2 * 3072, 0),
     "bert-base-512": (768, 12, 512, 2 * 3072, 0),
@@ -42,7 +42,7 @@ TRANSFORMERS = {
     "llama3-70b": (8192, 80, 8192, 3 * 28_672, 128_256),
 }
 ENCODER_DECODERS = ("t5-small", "t5-base", "t5-large", "t5-3b", "t5-11b")
-CLICKS = ("dlrm", "dlrm-ddp", "dlrm-mlperf")
+RECOMMENDERS = ("dlrm", "dlrm-ddp", "dlrm-mlperf")
 QUICK = {"resnet18", "resnet50", "alexnet", "vgg16", "googlenet", "inception-v3", "bert-base", "gpt2"}
 
 
@@ -51,61 +51,65 @@ def cases(names):
 
 
 def defaults(name):
-    settings = of_their_kind(name, {}, PRESETS[name].settings)
+    settings = resolve_model_options(name, {}, PRESETS[name].options)
     settings.pop("skew", None)
     return settings
 
 
 def test_every_workload_has_a_source():
-    assert set(WORKLOADS) == set(WORKLOAD_SOURCES) == {*IMAGE_PRODUCTS, *TRANSFORMERS, *ENCODER_DECODERS, *CLICKS}
+    assert (
+        set(WORKLOADS)
+        == set(WORKLOAD_SOURCES)
+        == {*IMAGE_MULTIPLY_ADDS, *TRANSFORMERS, *ENCODER_DECODERS, *RECOMMENDERS}
+    )
     assert all(WORKLOAD_SOURCES.values())
-    with pytest.raises(UnknownName, match="did you mean 'resnet50'"):
+    with pytest.raises(UnknownNameError, match="did you mean 'resnet50'"):
         get_workload("resnet5")
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_parameters_by_the_literature(name):
+def test_parameter_count_matches_literature(name):
     """The numbers in the table are checked here without tracing, and again whenever a workload is traced."""
     with torch.device("meta"):
         model = PRESETS[name].model(**defaults(name))
     assert sum(p.numel() for p in model.parameters()) == PRESETS[name].num_parameters
 
 
-def test_a_definition_with_another_count_is_seen():
+def test_wrong_parameter_count_fails_assertion():
     preset = PRESETS["alexnet"]
     wrong = type(preset)(**{**vars(preset), "num_parameters": 1})
     with pytest.raises(AssertionError, match="61100840 != 1"):
         wrong.workload("alexnet")
 
 
-@pytest.mark.parametrize("name", cases(IMAGE_PRODUCTS))
-def test_image_models(name):
+@pytest.mark.parametrize("name", cases(IMAGE_MULTIPLY_ADDS))
+def test_image_model_flops_match_reference(name):
     workload = get_workload(name)
     weighted = [layer for layer in workload.layers if any(len(p.shape) > 1 for p in layer.parameters)]
-    assert sum(layer.forward_flop for layer in weighted) == 2 * IMAGE_PRODUCTS[name]
+    assert sum(layer.forward_flop for layer in weighted) == 2 * IMAGE_MULTIPLY_ADDS[name]
     forward = sum(layer.forward_flop for layer in workload.layers)
-    # Backward takes two products for each of forward, but none for the gradient of the pictures.
+    # Backward has two matmuls per forward matmul, except that the images need no gradient.
     assert 1.85 * forward < sum(layer.backward_flop for layer in workload.layers) < 2.05 * forward
     assert workload.optimizer_state == 1
-    trains_its_parameters(name)
+    assert_task_has_model_parameters(name)
 
 
 @pytest.mark.parametrize("name", cases(TRANSFORMERS))
-def test_transformers(name):
+def test_transformer_flops_match_formula(name):
     width, depth, tokens, inner, scores = TRANSFORMERS[name]
     workload = get_workload(name)
     grouped = 2 * width * 7 * width // 8 if name.endswith("-70b") else 0  # 8 of 64 heads have keys and values
     products = tokens * (depth * (4 * width**2 - grouped + width * inner + 2 * tokens * width) + width * scores)
-    # What is not a product (norms, softmax, sums) adds at most a few percent.
+    # Operators other than matmuls (norms, softmax, additions) add at most a few percent.
     forward = sum(layer.forward_flop for layer in workload.layers)
     assert 1 < forward / (2 * products) < 1.04
     assert sum(layer.backward_flop for layer in workload.layers) == pytest.approx(2 * forward, rel=0.03)
     assert (workload.optimizer_state, workload.update_kernels < 20) == (pytest.approx(2, abs=1e-3), True)
-    trains_its_parameters(name)
+    assert_task_has_model_parameters(name)
 
 
-def trains_its_parameters(name):
-    """The task that a workload's name stands for has the model's parameters in their order."""
+def assert_task_has_model_parameters(name):
+    """Assert that the task of workload `name` has the real model's parameters, in order."""
     with torch.device("meta"):
         shapes = [(key, p.shape) for key, p in PRESETS[name].model(**defaults(name)).named_parameters()]
     assert [(key, p.shape) for key, p in get_task(name).model(0).named_parameters()] == shapes
@@ -113,12 +117,12 @@ def trains_its_parameters(name):
 
 
 @pytest.mark.parametrize("model", [alexnet, vgg16, googlenet])
-def test_image_models_give_a_score_per_class(model):
+def test_image_models_return_one_logit_per_class(model):
     with torch.device("meta"):
         assert model(7)(torch.empty(2, 3, 224, 224)).shape == (2, 7)
 
 
-def test_inception_v3_by_table_1():
+def test_inception_v3_shapes_match_paper_table_1():
     with torch.device("meta"):
         model, x = inception_v3(7), torch.empty(2, 3, 299, 299)
     shapes = {}
@@ -135,7 +139,7 @@ def test_inception_v3_by_table_1():
     assert {part.eps for part in model.modules() if isinstance(part, torch.nn.BatchNorm2d)} == {0.001}
 
 
-def test_resnet50_by_the_literature():
+def test_resnet50_matches_literature():
     workload = get_workload("resnet50")
     assert len(workload.parameters) == 161
     assert sum(layer.forward_flop for layer in workload.layers) == pytest.approx(8.2e9, rel=0.01)

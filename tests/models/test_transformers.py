@@ -1,19 +1,19 @@
-"""What transformers see: attention against torch's own, order in time, turned places, tied heads."""
+"""Tests of the transformer models: attention, causality, RoPE and tied LM heads."""
 
 import pytest
 import torch
 from torch.nn import functional as F
 
-from geartrain.models.settings import Settings
+from geartrain.models.options import WorkloadOptions
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.model import Model
-from geartrain.models.tracing.model import traced as traced_model
-from geartrain.models.tracing.preset import class_loss
+from geartrain.models.tracing.model import trace_model as traced_model
+from geartrain.models.tracing.preset import classification_loss
 from geartrain.models.zoo.attention import SelfAttention
 from geartrain.models.zoo.bert import bert
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.models.zoo.llama import LlamaSize, Turn, llama
-from geartrain.models.zoo.t5 import T5, Attention, T5Size, _buckets
+from geartrain.models.zoo.llama import LlamaSize, RotaryEmbedding, llama
+from geartrain.models.zoo.t5 import T5, T5Attention, T5Size, _buckets
 
 SMALL_LLAMA = {
     "hidden_size": 8,
@@ -23,7 +23,7 @@ SMALL_LLAMA = {
     "vocab_size": 11,
     "seq_len": 6,
 }
-WORDS = torch.tensor([[3, 1, 4, 1, 5, 9]])
+TOKENS = torch.tensor([[3, 1, 4, 1, 5, 9]])
 
 
 def small_gpt2(**more):
@@ -42,7 +42,7 @@ def seeded():
 
 
 @pytest.mark.parametrize("length", [None, 6])
-def test_attention_equals_torchs(length):
+def test_attention_matches_torch_sdpa(length):
     attention, x = SelfAttention(8, 2, seq_len=length), torch.randn(3, 5, 8)
     q, k, v = (
         part(x).unflatten(-1, (2, 4)).transpose(1, 2) for part in (attention.query, attention.key, attention.value)
@@ -53,7 +53,7 @@ def test_attention_equals_torchs(length):
 
 
 @pytest.mark.parametrize("length", [None, 5])
-def test_fused_attention_is_the_same(length):
+def test_fused_attention_matches_explicit(length):
     explicit, fused = (SelfAttention(8, 4, seq_len=length, num_kv_heads=2, fused=fused) for fused in (False, True))
     fused.load_state_dict(explicit.state_dict())
     x = torch.randn(3, 5, 8)
@@ -61,7 +61,7 @@ def test_fused_attention_is_the_same(length):
 
 
 def test_groups_of_heads_share_keys_and_values():
-    """With the weights of two groups repeated for four heads, all heads of their own come to the same."""
+    """Grouped-query attention equals multi-head attention with repeated key and value weights."""
     groups, heads = SelfAttention(8, 4, num_kv_heads=2), SelfAttention(8, 4)
     weights = groups.state_dict()
     for name in ("key.weight", "key.bias", "value.weight", "value.bias"):
@@ -71,13 +71,13 @@ def test_groups_of_heads_share_keys_and_values():
     torch.testing.assert_close(groups(x), heads(x))
 
 
-def test_fused_attention_keeps_and_moves_no_scores():
-    """Of what length squared grows with, only the FLOP are left: 4 and 8 of products, 2 that backward repeats."""
+def test_fused_attention_does_not_materialize_scores():
+    """Only FLOPs stay quadratic in seq_len, with factors 4 (forward), 8 (backward) and 2 (recomputed)."""
     length, width, depth = 64, 16, 2
     shape = {"hidden_size": width, "seq_len": length}
     explicit = traced(lambda: small_llama(**shape), length)
     fused = traced(lambda: small_llama(**shape, fused=True), length)
-    # Of two heads the sum of each row instead of the row.
+    # Each of the two heads saves one sum per row instead of the row.
     saved = 2 * length * (length - 1) * 4
     assert total(fused, "activation") == total(explicit, "activation") - depth * saved
     kernels = [k for layer in fused.layers for k in (*layer.forward_kernels, *layer.backward_kernels)]
@@ -88,8 +88,8 @@ def test_fused_attention_keeps_and_moves_no_scores():
 
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("make", [small_gpt2, small_llama])
-def test_products_are_those_that_are_counted_by_hand(make, fused):
-    """6 N and 12 L H Q T for each token, with the parameters of products alone as N."""
+def test_matmul_flops_match_formula(make, fused):
+    """Expect 6 N + 12 L H Q T FLOPs per token, where N counts only matmul weights."""
     width, length, depth, vocabulary = 8, 6, 2, 11
     workload = traced(lambda: make(fused=fused), length)
     found = sum(
@@ -106,8 +106,8 @@ def test_products_are_those_that_are_counted_by_hand(make, fused):
 
 def traced(make, length):
     with torch.device("meta"):
-        model = Model(module=make(), inputs=[torch.empty(1, length, dtype=torch.long)], loss=class_loss)
-    return traced_model(model, Settings(), name="small", source="chosen")
+        model = Model(module=make(), inputs=[torch.empty(1, length, dtype=torch.long)], loss=classification_loss)
+    return traced_model(model, WorkloadOptions(), name="small", source="chosen")
 
 
 def total(workload, field):
@@ -115,24 +115,24 @@ def total(workload, field):
 
 
 @pytest.mark.parametrize("make", [small_gpt2, small_llama])
-def test_a_later_token_changes_no_earlier_score(make):
-    model, other = make(), WORDS.clone()
+def test_later_token_does_not_affect_earlier_logits(make):
+    model, other = make(), TOKENS.clone()
     other[0, 4] = 2
-    before, after = model(WORDS), model(other)
+    before, after = model(TOKENS), model(other)
     assert torch.equal(before[:, :4], after[:, :4])
     assert not torch.equal(before[:, 4], after[:, 4])
     assert before.shape == (1, 6, 11)
 
 
 def test_bert_sees_all_tokens():
-    model, other = bert(8, 2, 2, vocab_size=11, seq_len=6).eval(), WORDS.clone()
+    model, other = bert(8, 2, 2, vocab_size=11, seq_len=6).eval(), TOKENS.clone()
     other[0, 5] = 2
-    assert model(WORDS).shape == (1, 8)
-    assert not torch.equal(model(WORDS), model(other))
+    assert model(TOKENS).shape == (1, 8)
+    assert not torch.equal(model(TOKENS), model(other))
 
 
-def test_turned_products_depend_on_the_distance():
-    turn = Turn(4, 9)
+def test_rope_scores_depend_only_on_relative_position():
+    turn = RotaryEmbedding(4, 9)
     q, k = (torch.randn(4).expand(9, 4) for _ in range(2))
     products = turn(q) @ turn(k).T
     for distance in (-3, 0, 2):
@@ -149,30 +149,30 @@ def test_a_tied_head_is_the_embedding():
     assert numels[1] - numels[0] == 11 * 8
 
 
-def test_the_first_scores_of_gpt2_favour_nobody():
+def test_initial_gpt2_predictions_are_near_uniform():
     model = gpt2(
         GPT2Size(hidden_size=64, num_layers=4, num_heads=4, vocab_size=11, seq_len=6, dropout=0.0, tie_embeddings=False)
     )
-    loss = F.cross_entropy(model(WORDS)[0], WORDS[0])
+    loss = F.cross_entropy(model(TOKENS)[0], TOKENS[0])
     assert float(loss.detach()) == pytest.approx(torch.tensor(11.0).log().item(), abs=0.15)
 
 
 T5_SIZE = T5Size(hidden_size=8, num_layers=2, num_heads=2, intermediate_size=12, head_dim=4, vocab_size=11, seq_len=6)
 
 
-def test_t5_decodes_in_order_and_sees_the_whole_text():
+def test_t5_decoder_is_causal_and_encoder_is_bidirectional():
     model = T5(T5_SIZE)
-    encoded = model.encoder(model.embedding(WORDS))
-    other = WORDS.clone()
+    encoded = model.encoder(model.embedding(TOKENS))
+    other = TOKENS.clone()
     other[0, 4] = 2
-    before, after = (model.decoder(model.embedding(words), encoded) for words in (WORDS, other))
+    before, after = (model.decoder(model.embedding(words), encoded) for words in (TOKENS, other))
     assert torch.equal(before[:, :4], after[:, :4]) and not torch.equal(before[:, 4], after[:, 4])
     assert not torch.equal(encoded[:, 0], model.encoder(model.embedding(other))[:, 0])
-    assert model(WORDS).shape == (1, 6, 11)
+    assert model(TOKENS).shape == (1, 6, 11)
 
 
-def test_t5_attention_is_torchs_without_scaling():
-    attention, x, seen = Attention(T5_SIZE), torch.randn(3, 5, 8), torch.randn(3, 6, 8)
+def test_t5_attention_matches_unscaled_sdpa():
+    attention, x, seen = T5Attention(T5_SIZE), torch.randn(3, 5, 8), torch.randn(3, 6, 8)
     bias = torch.randn(2, 5, 6)
     q, k, v = (
         part(of).unflatten(-1, (2, 4)).transpose(1, 2)
@@ -182,16 +182,19 @@ def test_t5_attention_is_torchs_without_scaling():
     torch.testing.assert_close(attention(x, seen, bias), attention.out(expected.transpose(1, 2).flatten(2)))
 
 
-def test_distances_have_buckets():
-    """Both ways 16 a side, 8 exact, then 8 + 8 ln(d / 8) / ln(16); one way 16 exact, then 16 + 16 ln(d / 16) / ln 8."""
-    both = _buckets(torch.tensor([0, -3, 3, -7, 20, -20, 127, 500, -500]), 32, both_ways=True)
+def test_t5_relative_position_buckets_match_formula():
+    """Check the bucket of a distance d.
+
+    Bidirectional: 16 per side, 8 exact, then 8 + 8 ln(d / 8) / ln 16. Causal: 16 exact, then 16 + 16 ln(d / 16) / ln 8.
+    """
+    both = _buckets(torch.tensor([0, -3, 3, -7, 20, -20, 127, 500, -500]), 32, bidirectional=True)
     assert both.tolist() == [0, 3, 19, 7, 26, 10, 31, 31, 15]
-    one = _buckets(torch.tensor([5, 0, -1, -15, -20, -100, -500]), 32, both_ways=False)
+    one = _buckets(torch.tensor([5, 0, -1, -15, -20, -100, -500]), 32, bidirectional=False)
     assert one.tolist() == [0, 0, 1, 15, 17, 30, 31]
 
 
-def test_t5_products_by_hand():
-    """For each token of a text: forward once and backward twice."""
+def test_t5_matmul_flops_match_hand_calculation():
+    """Count each token's matmuls once for forward and twice for backward."""
     width, inner, heads, length, depth = 8, 12, 8, 6, 2
     workload = traced(lambda: T5(T5_SIZE), length)
     found = sum(

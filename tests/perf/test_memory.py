@@ -1,14 +1,14 @@
-"""Memory of workers and services at their fullest moment, by hand."""
+"""Tests of the peak memory of workers and servers against hand calculations."""
 
 from dataclasses import replace
 
 import pytest
 
-from geartrain.perf.memory import highest, server_memory, total, worker_memory
-from geartrain.perf.workload.spec import Layer, MemoryShape, Parameter, Workload
+from geartrain.perf.memory import peak_bytes_at, server_memory, total_bytes, worker_memory
+from geartrain.perf.workload.spec import Layer, ParameterSpec, StepMemory, Workload
 
-# 1,000 bytes of parameters, 2,000 of state; forward has two moments.
-SHAPE = MemoryShape(
+# 1,000 bytes of parameters and 2,000 of state. Forward has two candidate peaks.
+SHAPE = StepMemory(
     buffers=10,
     forward=((500.0, 10.0), (0.0, 100.0)),
     backward_fresh=((900.0, 80.0),),
@@ -18,17 +18,17 @@ SHAPE = MemoryShape(
 WORKLOAD = Workload(
     name="made",
     source="by hand",
-    layers=(Layer(name="one", parameters=(Parameter("weight", (250,), 0),), activation=70.0),),
+    layers=(Layer(name="one", parameters=(ParameterSpec("weight", (250,), 0),), activation=70.0),),
     optimizer_state=2.0,
     memory=SHAPE,
 )
-ALWAYS = 1000 + 2000 + 10
+RESIDENT_BYTES = 1000 + 2000 + 10
 
 
-def test_the_highest_of_lines():
-    assert highest(SHAPE.forward, 1) == 510
-    assert highest(SHAPE.forward, 100) == 10_000
-    assert highest((), 5) == 0
+def test_peak_is_maximum_over_lines():
+    assert peak_bytes_at(SHAPE.forward, 1) == 510
+    assert peak_bytes_at(SHAPE.forward, 100) == 10_000
+    assert peak_bytes_at((), 5) == 0
 
 
 @pytest.mark.parametrize(
@@ -48,20 +48,22 @@ def test_the_highest_of_lines():
         (100, "moved", {"gradients": 1000, "activations": 10_000}),
     ],
 )
-def test_the_fullest_moment(samples, gradients, kinds):
+def test_worker_memory_reports_largest_phase(samples, gradients, kinds):
     found = worker_memory(WORKLOAD, samples, gradients=gradients)
     assert found == {"parameters": 1000, "optimizer": 2000, "buffers": 10, **kinds}
-    assert total(found) == ALWAYS + sum(kinds.values())
+    assert total_bytes(found) == RESIDENT_BYTES + sum(kinds.values())
 
 
-def test_temporaries_beside_backward_and_at_its_end():
-    assert worker_memory(WORKLOAD, 10, beside=300)["temporaries"] == 300  # 1,100 in backward, 1,000 in forward
-    assert "temporaries" not in worker_memory(WORKLOAD, 10, beside=100)  # forward is fuller
-    late = worker_memory(WORKLOAD, 1, afterwards=5000)
+def test_temporaries_count_only_in_their_phase():
+    assert (
+        worker_memory(WORKLOAD, 10, backward_temporaries=300)["temporaries"] == 300
+    )  # 1,100 in backward, 1,000 in forward
+    assert "temporaries" not in worker_memory(WORKLOAD, 10, backward_temporaries=100)  # the forward peak is higher
+    late = worker_memory(WORKLOAD, 1, post_backward_temporaries=5000)
     assert (late["temporaries"], late["activations"]) == (5000, 0)
 
 
-def test_parts_of_the_state_and_of_the_update():
+def test_optimizer_memory_scales_with_shard_fraction():
     found = worker_memory(WORKLOAD, 1, gradients="fresh", optimizer=0.25, update=0.5, received=7, nothing=0)
     # The end: 1,000 of gradients and 400/8 of temporaries; backward: 980.
     assert found == {
@@ -71,15 +73,15 @@ def test_parts_of_the_state_and_of_the_update():
     assert "temporaries" not in worker_memory(WORKLOAD, 1, gradients="fresh", optimizer=0.0)
 
 
-def test_a_workload_that_nobody_watched_has_its_saved_activations():
+def test_untraced_workload_uses_saved_activations():
     found = worker_memory(replace(WORKLOAD, memory=None), 3, residual=1000)
     assert found == {
         "parameters": 1000, "gradients": 1000, "optimizer": 2000, "activations": 210, "residual": 1000,
     }  # fmt: skip
 
 
-def test_a_server():
-    """It serves with its part, the gradients of two workers, its state and its share of the update's temporaries."""
+def test_server_peak_is_serving_or_startup_memory():
+    """A server holds its shard, two workers' gradients, optimizer state and update temporaries."""
     found = server_memory(WORKLOAD, 1000, gradients=2000, state=2000)
     assert found == {"parameters": 1000, "gradients": 2000, "optimizer": 2000, "temporaries": 400}
     # With a tenth it holds 600 bytes, and it began with the model and a flat copy.

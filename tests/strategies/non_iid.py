@@ -1,16 +1,16 @@
-"""Digits dealt alike to all workers, or sorted by their label: each worker then knows some of the ten digits only."""
+"""Helpers for training on IID digits, or on digits sorted so that each worker sees only some labels."""
 
 from dataclasses import dataclass
 
 import torch
 
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batches
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")
 
@@ -23,17 +23,17 @@ class SortedDigits(Digits):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         whole = super().batches(0, 1, batch, seed)
-        assert isinstance(whole, DealtBatches)
+        assert isinstance(whole, ShardedBatches)
         inputs, targets = whole._inputs, whole._targets
         order = torch.argsort(targets, stable=True).chunk(num_workers)[rank]
-        dealt = DealtBatches(
+        dealt = ShardedBatches(
             inputs[order], targets[order], rank=0, num_workers=1, batch=batch // num_workers, seed=seed
         )
-        return Shared(dealt, num_workers)
+        return EquallyWeightedBatches(dealt, num_workers)
 
 
-class Shared:
-    """Batches of a worker alone, weighted as its share."""
+class EquallyWeightedBatches:
+    """Wraps one worker's batches and gives them the weight 1 / num_workers."""
 
     def __init__(self, inner, num_workers):
         self.inner, self.num_workers = inner, num_workers
@@ -50,8 +50,8 @@ class Shared:
 
 
 def train(text, task, *, workers=4, steps=120, batch=64):
-    """What worker 0 returned, and the mean loss of all workers in each step."""
-    training = Training(strategy=parse(text), task=task, steps=steps, batch=batch)
+    """Return worker 0's metrics and the mean loss over all workers in each step."""
+    training = Trainer(strategy=parse(text), task=task, steps=steps, batch=batch)
     results = SimulatedEngine().run(training, CLUSTER, workers=workers).results
     losses = [sum(step) / workers for step in zip(*(result["losses"] for result in results), strict=True)]
     return results[0]["metric"], losses

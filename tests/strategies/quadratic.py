@@ -1,4 +1,4 @@
-"""A quadratic whose gradients can be written down, with data of its own for each worker, and its history."""
+"""A quadratic task with known gradients and per-worker data, and a recorder of its trajectories."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -56,7 +56,7 @@ class Quadratic(Task):
         return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "Own":
-        return Own(self, rank)
+        return QuadraticBatches(self, rank)
 
 
 def target(task: Quadratic, rank: int, step: int) -> Tensor:
@@ -64,7 +64,7 @@ def target(task: Quadratic, rank: int, step: int) -> Tensor:
     return task.spread * torch.randn(3, generator=generator, dtype=torch.float64)
 
 
-class Own:
+class QuadraticBatches:
     def __init__(self, task: Quadratic, rank: int) -> None:
         self.task, self.rank, self.step = task, rank, 0
 
@@ -82,12 +82,12 @@ class Own:
 
 @dataclass(frozen=True)
 class History:
-    """What every worker's model was.
+    """The trajectory of every worker's model.
 
     Attributes:
-        task: that was trained.
-        x: [worker][t]: after t steps, with what is merged there.
-        end: [worker] after `finish`.
+        task: The task that was trained.
+        x: `x[worker][t]` is the model after t steps, including any averaging in that step.
+        end: Each worker's model after `finish`.
     """
 
     task: Quadratic
@@ -98,7 +98,7 @@ class History:
         return self.x[worker][step] - target(self.task, worker, step)
 
     def mean(self, step: int) -> Tensor:
-        """Weighted by the workers' shares."""
+        """Return the weighted mean of the workers' models after `step` steps."""
         return sum((p * x[step] for p, x in zip(self.task.weights, self.x, strict=True)), torch.zeros(3))
 
     def mean_gradient(self, step: int) -> Tensor:
@@ -109,7 +109,7 @@ class History:
 def history(
     text: str, task: Quadratic, steps: int, cluster: Cluster = CLUSTER, compute: ComputeModel | None = None
 ) -> History:
-    """Train on the simulated engine, where computing takes no time unless a model prices it."""
+    """Train on the simulated engine and record the models. Compute is free unless `compute` is given."""
 
     strategy = parse(text)
 
@@ -132,8 +132,8 @@ def history(
     return History(task, [seen for seen, _ in results], [end for _, end in results])
 
 
-def plain(task: Quadratic, steps: int, rank: int = 0) -> list[Tensor]:
-    """One worker's loop without any strategy."""
+def plain_trajectory(task: Quadratic, steps: int, rank: int = 0) -> list[Tensor]:
+    """Return one worker's models over a plain training loop without a strategy."""
     model = Point()
     optimizer = task.optimizer(model.parameters())
     batches, seen = task.batches(rank, 1, 1, 0), [model.x.detach().clone()]

@@ -1,4 +1,4 @@
-"""Strategies and tasks of other installed packages: the example in `add_on`, as pip installs it, and broken ones."""
+"""Tests of strategy and task plugins, using the example package in `add_on` and broken variants."""
 
 import shutil
 import tomllib
@@ -8,16 +8,16 @@ import pytest
 
 import geartrain
 from geartrain.cli.commands import lists
-from geartrain.common.errors import UnknownName
+from geartrain.common.errors import UnknownNameError
 from geartrain.models.tasks import TASKS, get_task
-from geartrain.strategies import TABLE, parse
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 
 EXAMPLE = Path(__file__).parent / "add_on"
 
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Puts what pip leaves of a package into a folder that Python looks into."""
+    """Return a function that puts a package's entry-point metadata on the import path, as pip would."""
 
     def install(groups):
         lines = [
@@ -31,8 +31,8 @@ def install(tmp_path, monkeypatch):
         (about / "entry_points.txt").write_text("\n".join(lines))
         shutil.copy(EXAMPLE / "geartrain_add_on.py", tmp_path)
         monkeypatch.syspath_prepend(tmp_path)
-        for table in (TABLE, TASKS):
-            monkeypatch.setattr(table, "_added", None)
+        for table in (STRATEGY_REGISTRY, TASKS):
+            monkeypatch.setattr(table, "_plugins", None)
 
     return install
 
@@ -40,8 +40,10 @@ def install(tmp_path, monkeypatch):
 def test_an_installed_package_adds_a_strategy_and_a_task(install):
     install(tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["project"]["entry-points"])
     assert str(parse("half_sum:bucket_size=1KiB")) == "half_sum:bucket_size=1KiB"
-    assert {"name": "line", "summary": "Find the line y = 2 x + 1", "source": "an example"} in lists.tasks()
-    assert next(row for row in lists.strategies() if row["name"] == "half_sum")["summary"].startswith("Sums gradients")
+    assert {"name": "line", "summary": "Find the line y = 2 x + 1", "source": "an example"} in lists.task_rows()
+    assert next(row for row in lists.strategy_rows() if row["name"] == "half_sum")["summary"].startswith(
+        "Sums gradients"
+    )
     table = geartrain.compare(
         task="line", strategies="synchronous,half_sum", cluster="ethernet-1g", workers=2, batch=8, steps=20
     )
@@ -59,9 +61,9 @@ def test_an_installed_package_adds_a_strategy_and_a_task(install):
         ("diloco", "geartrain.strategies.local.diloco:DiLoCo", "another one of this name"),
     ],
 )
-def test_a_package_that_cannot_be_used_is_left_out_and_named(install, name, value, reason):
+def test_broken_plugin_is_skipped_with_warning(install, name, value, reason):
     install({"geartrain.strategies": {name: value}})
     with pytest.warns(UserWarning, match=f"{name!r} of geartrain-add-on .* is left out: .*{reason}"):
-        assert len(TABLE) == len(TABLE.own)
-    with pytest.raises(UnknownName):
+        assert len(STRATEGY_REGISTRY) == len(STRATEGY_REGISTRY.builtin)
+    with pytest.raises(UnknownNameError):
         parse("half_sum")

@@ -1,4 +1,4 @@
-"""The examples in the docstrings of the methods are run."""
+"""Runs the doctests of the strategy modules."""
 
 import doctest
 import importlib
@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from geartrain.strategies import TABLE
+from geartrain.strategies import STRATEGY_REGISTRY
 
-MODULES = ["geartrain.strategies", *sorted({entry.kind.__module__ for entry in TABLE.values()})]
+MODULES = ["geartrain.strategies", *sorted({entry.kind.__module__ for entry in STRATEGY_REGISTRY.values()})]
 
 
 @pytest.mark.parametrize("name", MODULES)

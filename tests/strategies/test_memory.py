@@ -1,4 +1,4 @@
-"""What each strategy keeps in memory beside a plain step, in copies of the model, by what its page says."""
+"""Tests that each strategy's extra memory, in copies of the model, matches its documentation."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from geartrain.models.tasks import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.memory import total, worker_memory
+from geartrain.perf.memory import total_bytes, worker_memory
 from geartrain.strategies import parse
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -23,7 +23,7 @@ def cost(text):
 
 
 def plain(gradients, optimizer=1.0):
-    return total(worker_memory(WORKLOAD, BATCH // WORKERS, gradients=gradients, optimizer=optimizer))
+    return total_bytes(worker_memory(WORKLOAD, BATCH // WORKERS, gradients=gradients, optimizer=optimizer))
 
 
 @pytest.mark.parametrize(
@@ -53,33 +53,33 @@ def plain(gradients, optimizer=1.0):
         ("adascale", "kept", 1, 0),
     ],
 )
-def test_copies_of_the_model(text, gradients, optimizer, copies):
+def test_extra_model_copies_match_documentation(text, gradients, optimizer, copies):
     # Shards and pieces may have an element more than their share.
-    assert total(cost(text)[0].memory) == pytest.approx(plain(gradients, optimizer) + copies * SIZE, abs=16)
+    assert total_bytes(cost(text)[0].memory) == pytest.approx(plain(gradients, optimizer) + copies * SIZE, abs=16)
 
 
 @pytest.mark.parametrize(
     ("text", "optimizer", "residual", "payloads"),
     [
-        # 382 values and places, packed once more, and those of four workers.
+        # 382 values and indices, a packed copy, and the payloads of four workers.
         ("top_k", SIZE, SIZE, 6 * 382 * 8),
-        # The momentum is beside the residual, and the optimizer has it no more.
+        # The momentum moves from the optimizer to the residual.
         ("top_k:feedback=momentum_correction", 0, 2 * SIZE, 6 * 382 * 8),
         ("compressed:codec=fp16", SIZE, 0, SIZE // 2),
     ],
 )
-def test_of_what_is_encoded(text, optimizer, residual, payloads):
+def test_compression_memory_includes_residual_and_payloads(text, optimizer, residual, payloads):
     memory = cost(text)[0].memory
     assert (memory["optimizer"], memory.get("residual", 0), memory["payloads"]) == (optimizer, residual, payloads)
 
 
-def test_passes_over_parts_of_a_batch_have_less_activations():
+def test_gradient_accumulation_reduces_activations():
     one, two = (cost(f"adascale:num_microbatches={passes}")[0].memory for passes in (1, 2))
     assert two["added"] == SIZE
     assert two["activations"] < 0.7 * one["activations"]
 
 
-def test_an_order_says_how_many_micro_batches_a_stage_holds():
+def test_schedule_determines_live_microbatches():
     held = []
     for order in ("FBFBFBFB", "F2BFB2FB", "F4B4"):
         strategy = parse(f"spp:plan=4@0,order={order},num_microbatches=4")
@@ -88,13 +88,13 @@ def test_an_order_says_how_many_micro_batches_a_stage_holds():
 
 
 def test_gathered_payloads_grow_with_the_workers():
-    """Each worker has its own, packed, and everybody's."""
+    """Each worker holds its own payload, a packed copy, and those of all workers."""
     workload = task_workload(get_task("packages-text"))
     found = []
     for workers in (2, 8):
         memory = parse("top_k:density=0.5").cost(workload, Placement(CLUSTER, workers), 8 * workers).memory
         found.append(memory["payloads"])
-    payload = workload.num_parameters // 2 * 8  # a value and a place of 4 bytes each
+    payload = workload.num_parameters // 2 * 8  # a value and an index of 4 bytes each
     assert found[1] - found[0] == pytest.approx(6 * payload, rel=0.01)
 
 
@@ -109,7 +109,7 @@ def test_gathered_payloads_grow_with_the_workers():
         ("apam", [{"parameters": 1, "gradients": 5, "optimizer": 3}]),  # it sends the model itself
     ],
 )
-def test_services(text, servers):
+def test_server_memory_matches_expected_copies(text, servers):
     found, place = cost(text)
     assert len(found.services) == len(servers)
     for kinds, expected in zip(found.services, servers, strict=True):
@@ -121,4 +121,4 @@ def test_services(text, servers):
 
 def test_a_colocated_server_is_on_its_workers_device():
     colocated, own = (cost(f"parameter_server:placement={where}")[0] for where in ("colocated", "dedicated"))
-    assert total(colocated.memory) - total(own.memory) == total(own.services[0])
+    assert total_bytes(colocated.memory) - total_bytes(own.memory) == total_bytes(own.services[0])

@@ -1,4 +1,4 @@
-"""What single methods refuse, and synchronous against PyTorch's own DDP."""
+"""Tests of strategy-specific errors, and of `synchronous` against PyTorch's DDP."""
 
 import pytest
 import torch
@@ -10,13 +10,13 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from tests.conformance.harness import Steps, run
-from tests.conformance.tasks import Curve, Golden
+from tests.conformance.harness import StepRunner, run
+from tests.conformance.tasks import CurveFitTask, IntegerGradTask
 
 CLUSTER = load_cluster("ethernet-10g")
 
 
-class WithOptimizer(Golden):
+class WithOptimizer(IntegerGradTask):
     """The golden task with another optimizer."""
 
     def __init__(self, kind):
@@ -27,7 +27,7 @@ class WithOptimizer(Golden):
         return self.kind(params)
 
 
-class TwoTypes(Golden):
+class TwoTypes(IntegerGradTask):
     """The golden task with a second data type."""
 
     def model(self, seed):
@@ -52,18 +52,18 @@ def ddp_loop(task, steps):
     return main
 
 
-def test_synchronous_is_ddp_to_the_bit_at_two_workers():
-    task, engine = Curve(), SimulatedEngine()
+def test_synchronous_equals_ddp_with_two_workers():
+    task, engine = CurveFitTask(), SimulatedEngine()
     theirs = engine.run(ddp_loop(task, 5), CLUSTER, workers=2).results[0]
-    ours = run(engine, Steps(parse("synchronous"), task, 5, 8), 2).results[0]["weights"]
+    ours = run(engine, StepRunner(parse("synchronous"), task, 5, 8), 2).results[0]["weights"]
     assert all(torch.equal(a, b) for a, b in zip(ours, theirs, strict=True))
 
 
-def test_single_refuses_several_workers():
+def test_single_rejects_several_workers():
     with pytest.raises(StrategyError, match="not in 2"):
         parse("single").roles(2)
     with pytest.raises(StrategyError, match="not in 2"):
-        parse("single").cost(task_workload(Golden()), Placement(CLUSTER, 2), 8)
+        parse("single").cost(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
 
 
 @pytest.mark.parametrize(
@@ -75,32 +75,32 @@ def test_single_refuses_several_workers():
         ("parameter_server:partition=tensors", torch.optim.LBFGS),
     ],
 )
-def test_shards_refuse_optimizers_that_look_beyond_an_element(text, kind):
+def test_flat_shards_reject_non_elementwise_optimizers(text, kind):
     with pytest.raises(StrategyError, match=f"{kind.__name__} does not update element by element"):
-        run(SimulatedEngine(), Steps(parse(text), WithOptimizer(kind), 1, 8), 2)
+        run(SimulatedEngine(), StepRunner(parse(text), WithOptimizer(kind), 1, 8), 2)
 
 
-def test_whole_tensors_take_such_an_optimizer():
+def test_per_tensor_partition_supports_adafactor():
     strategy, task = parse("parameter_server:servers=2,partition=tensors"), WithOptimizer(torch.optim.Adafactor)
-    served = run(SimulatedEngine(), Steps(strategy, task, 2, 8), 2).results[0]["weights"]
-    plain = run(SimulatedEngine(), Steps(parse("synchronous"), task, 2, 8), 2).results[0]["weights"]
+    served = run(SimulatedEngine(), StepRunner(strategy, task, 2, 8), 2).results[0]["weights"]
+    plain = run(SimulatedEngine(), StepRunner(parse("synchronous"), task, 2, 8), 2).results[0]["weights"]
     assert all(torch.equal(a, b) for a, b in zip(served, plain, strict=True))
 
 
 @pytest.mark.parametrize("text", ["parameter_server", "peer_to_peer", "peer_to_peer:kind=broadcast"])
-def test_shards_refuse_two_data_types(text):
+def test_flat_shards_reject_mixed_dtypes(text):
     with pytest.raises(StrategyError, match=r"float32 on cpu, torch.float64 on cpu"):
-        run(SimulatedEngine(), Steps(parse(text), TwoTypes(), 1, 8), 2)
+        run(SimulatedEngine(), StepRunner(parse(text), TwoTypes(), 1, 8), 2)
 
 
-def test_a_placement_without_the_servers_is_refused():
+def test_placement_without_servers_raises():
     with pytest.raises(StrategyError, match=r"needs 2 service\(s\)"):
-        parse("parameter_server:servers=2").cost(task_workload(Golden()), Placement(CLUSTER, 2), 8)
+        parse("parameter_server:servers=2").cost(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
 
 
-def test_the_slowest_worker_decides_the_closed_form():
+def test_slowest_worker_determines_cost():
     slow = CLUSTER.model_validate({**CLUSTER.model_dump(), "overrides": {"nodes": [{"node": 1, "speed": 0.5}]}})
-    workload = task_workload(Curve())
+    workload = task_workload(CurveFitTask())
     usual, slower = (
         parse("synchronous").cost(workload, Placement(cluster, 2), 8).compute for cluster in (CLUSTER, slow)
     )

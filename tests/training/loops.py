@@ -1,4 +1,4 @@
-"""Training loops as users write them, for any engine: at the top of a module, so that processes can load them."""
+"""Typical user training loops, defined at module level so that rank processes can import them."""
 
 from __future__ import annotations
 
@@ -53,36 +53,36 @@ def always(rank: int, step: int) -> bool:
 
 
 def uneven(rank: int, step: int) -> bool:
-    """Worker 0 never reaches the layer in odd steps; nobody does in step 2."""
+    """Return whether the optional layer is used: not by worker 0 in odd steps, and by no worker in step 2."""
     return step != 2 and not (rank == 0 and step % 2)
 
 
 @dataclass(frozen=True)
-class Train:
-    """`main(ctx)`: some steps of a loop; returns what the checks look at.
+class UserLoop:
+    """A rank's entry point that runs a few steps of a training loop and returns the values under test.
 
     Attributes:
-        strategy: in text; "ddp" is PyTorch's own, "none" leaves the loop alone.
-        micro: backwards in a step.
-        keep: zero gradients in place, instead of letting go of them.
-        weighted: local batches of different sizes.
-        detour: (rank, step) -> whether the batch reaches the layer that only some do.
+        strategy: A strategy string, "ddp" for PyTorch's DDP, or "none" for no synchronization.
+        num_microbatches: Backward passes per step.
+        keep_grads: Zero the gradients in place instead of setting them to None.
+        weighted: Use local batches of different sizes.
+        uses_optional_layer: Given rank and step, returns whether the optional layer runs.
     """
 
     strategy: str = "synchronous"
     steps: int = 4
-    micro: int = 1
+    num_microbatches: int = 1
     clip: float | None = None
     dtype: torch.dtype = torch.float32
     autocast: bool = False
-    keep: bool = False
+    keep_grads: bool = False
     adam: bool = False
     weighted: bool = False
     skip_unused: bool = False
-    detour: Callable[[int, int], bool] = always
+    uses_optional_layer: Callable[[int, int], bool] = always
 
     def __call__(self, ctx: Context) -> dict[str, Any]:
-        torch.manual_seed(ctx.rank)  # others than worker 0 begin with other weights, which must not matter
+        torch.manual_seed(ctx.rank)  # workers start from different weights, which must not matter
         model = Net().to(self.dtype)
         wrapped = self.wrapped(model)
         optimizer = self.optimizer(model)
@@ -102,7 +102,7 @@ class Train:
             "names": names == list(model.state_dict()),
             "same": same,
             "state": sorted(state),
-            "hooks": hooks(model, optimizer),
+            "hooks": count_hooks(model, optimizer),
             "rates": [group["lr"] for group in optimizer.param_groups],
         }
 
@@ -120,55 +120,55 @@ class Train:
     def attached(self, model: nn.Module, optimizer: torch.optim.Optimizer, ctx: Context) -> Any:
         if self.strategy in ("ddp", "none"):
             return contextlib.nullcontext(optimizer)
-        weight = (lambda: share(ctx.rank, ctx.num_workers)) if self.weighted else None
+        weight = (lambda: batch_fraction(ctx.rank, ctx.num_workers)) if self.weighted else None
         return geartrain.attach(
             parse(self.strategy),
             model,
             optimizer,
             ctx,
-            num_microbatches=self.micro,
+            num_microbatches=self.num_microbatches,
             batch_weight=weight,
             skip_unused=self.skip_unused,
         )
 
     def step(self, ctx: Context, model: nn.Module, optimizer: torch.optim.Optimizer, step: int) -> float:
-        optimizer.zero_grad(set_to_none=not self.keep)
-        for micro in range(self.micro):
-            quiet = isinstance(model, DistributedDataParallel) and micro < self.micro - 1
+        optimizer.zero_grad(set_to_none=not self.keep_grads)
+        for micro in range(self.num_microbatches):
+            quiet = isinstance(model, DistributedDataParallel) and micro < self.num_microbatches - 1
             with model.no_sync() if quiet else contextlib.nullcontext():
                 samples = 3 + ctx.rank if self.weighted else 4
-                inputs, targets = data(ctx.rank, self.micro * step + micro, samples)
+                inputs, targets = data(ctx.rank, self.num_microbatches * step + micro, samples)
                 with torch.autocast("cpu", torch.bfloat16, enabled=self.autocast):
-                    output = model(inputs.to(self.dtype), self.detour(ctx.rank, step))
-                loss = nn.functional.mse_loss(output, targets.to(output.dtype)) / self.micro
+                    output = model(inputs.to(self.dtype), self.uses_optional_layer(ctx.rank, step))
+                loss = nn.functional.mse_loss(output, targets.to(output.dtype)) / self.num_microbatches
                 loss.backward()
         norm = clip_grad_norm_(model.parameters(), self.clip) if self.clip else torch.zeros(())
         optimizer.step()
         return norm.item()
 
 
-def share(rank: int, workers: int) -> float:
-    """A worker's part of a global batch in which worker r has 3 + r samples."""
+def batch_fraction(rank: int, workers: int) -> float:
+    """Return a worker's fraction of a global batch in which worker r has 3 + r samples."""
     return (3 + rank) / sum(3 + r for r in range(workers))
 
 
-def hooks(model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """How many hooks there are."""
+def count_hooks(model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
+    """Return the number of hooks on the parameters and the optimizer."""
     on_parameters = sum(len(p._post_accumulate_grad_hooks or ()) for p in model.parameters())
     return on_parameters + len(optimizer._optimizer_step_pre_hooks) + len(optimizer._optimizer_step_post_hooks)
 
 
-def small(ctx: Context) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """A layer whose gradients can be told beforehand: those of its sum are the sum of the inputs."""
+def make_linear_model(ctx: Context) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Return a linear layer and its optimizer. The weight gradient of its summed output is the summed input."""
     torch.manual_seed(ctx.rank)
     model = nn.Linear(3, 1)
     return model, torch.optim.SGD(model.parameters(), lr=0.5)
 
 
-def inputs_of(ctx: Context) -> Tensor:
+def rank_inputs(ctx: Context) -> Tensor:
     return torch.full((2, 3), ctx.rank + 1.0)
 
 
 def run(main: Callable[[Context], Any], workers: int = 2) -> list[Any]:
-    """What each simulated worker returned."""
+    """Run `main` on simulated workers and return their results."""
     return SimulatedEngine().run(main, CLUSTER, workers=workers).results

@@ -1,4 +1,4 @@
-"""`ctx.mesh`: a `DeviceMesh` on every engine, laid along nodes."""
+"""Tests that `ctx.mesh` builds a node-aligned `DeviceMesh` on every engine."""
 
 import pytest
 import torch
@@ -10,8 +10,8 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 
 
-def sums(ctx):
-    """Ranks added up along each dimension, and the shape by name."""
+def sum_ranks_per_dim(ctx):
+    """Return the all-reduced ranks along each mesh dimension, the mesh, and the size of "shard"."""
     mesh = ctx.mesh(("replica", 2), ("shard", ctx.num_workers // 2))
     found = []
     for name in ("replica", "shard"):
@@ -21,7 +21,7 @@ def sums(ctx):
     return found, mesh.mesh.tolist(), mesh["shard"].size()
 
 
-def test_neighbours_in_the_last_dimension_share_a_node():
+def test_last_dimension_stays_within_a_node():
     def nodes(ctx):
         mesh = ctx.mesh(("replica", 2), ("shard", 8))
         return {ctx.nodes[rank] for rank in dist.get_process_group_ranks(mesh.get_group("shard"))}
@@ -31,20 +31,20 @@ def test_neighbours_in_the_last_dimension_share_a_node():
 
 
 @pytest.mark.multi
-def test_real_processes_have_the_groups_of_simulated_ones():
-    simulated = SimulatedEngine().run(sums, load_cluster("ethernet-10g"), workers=4).results
+def test_real_mesh_matches_simulated_mesh():
+    simulated = SimulatedEngine().run(sum_ranks_per_dim, load_cluster("ethernet-10g"), workers=4).results
     assert simulated[1] == ([4.0, 1.0], [[0, 1], [2, 3]], 2)
-    assert RealEngine().run(sums, load_cluster("ethernet-10g"), workers=4).results == simulated
+    assert RealEngine().run(sum_ranks_per_dim, load_cluster("ethernet-10g"), workers=4).results == simulated
 
 
-def test_one_dimension_is_the_group_of_the_workers():
+def test_one_dimensional_mesh_reuses_worker_group():
     def same(ctx):
         return ctx.mesh(("shard", 3)).get_group() is ctx.workers
 
     assert all(SimulatedEngine().run(same, load_cluster("ethernet-10g"), workers=3).results)
 
 
-def test_sizes_that_do_not_fit_are_refused():
+def test_mismatched_mesh_size_raises():
     def main(ctx):
         with pytest.raises(ConfigurationError, match=r"replica 2 x shard 2 has 4 place\(s\) for 3 worker"):
             ctx.mesh(("replica", 2), ("shard", 2))

@@ -1,4 +1,4 @@
-"""Methods on real processes under torchrun: on the CPU, and by NCCL wherever there are two GPUs."""
+"""Tests strategies under torchrun, on the CPU and, if two GPUs are available, with NCCL."""
 
 import json
 import os
@@ -15,8 +15,8 @@ DEVICES = pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=p
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
 
 
-def on_two(device, *command):
-    """What two processes of torchrun print."""
+def torchrun_two_ranks(device, *command):
+    """Run a command on two torchrun processes and return its stdout and stderr."""
     if device == "cuda" and torch.cuda.device_count() < 2:
         pytest.skip("NCCL wants a device for each rank, and there is one")
     hidden = {"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {}
@@ -27,8 +27,8 @@ def on_two(device, *command):
 
 
 @DEVICES
-def test_every_method_that_works_in_a_loop(device):
-    lines, _ = on_two(device, str(HERE / "every_method.py"))
+def test_all_attachable_strategies_train_under_torchrun(device):
+    lines, _ = torchrun_two_ranks(device, str(HERE / "every_strategy.py"))
     found = [json.loads(line) for line in lines.splitlines() if line.startswith("{")]
     assert len(found) > 40 and {one["device"] for one in found} == {device}
     for one in found:
@@ -37,9 +37,9 @@ def test_every_method_that_works_in_a_loop(device):
 
 
 @DEVICES
-def test_methods_with_servers_and_without(device):
+def test_compare_runs_strategies_with_and_without_servers(device):
     strategies = "synchronous,parameter_server,async_sgd,adpsgd,fsdp"
     words = ["compare", "--engine", "real", "--task", "digits", "--ranks", "2", "--steps", "5", "--json"]
-    text, told = on_two(device, "-m", "geartrain", *words, "--strategies", strategies)
+    text, told = torchrun_two_ranks(device, "-m", "geartrain", *words, "--strategies", strategies)
     assert [run["strategy"] for run in json.loads(text) if run["final_loss"] > 0] == strategies.split(",")
     assert ("CUDA device of its own" in told) == (device == "cuda")

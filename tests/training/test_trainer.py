@@ -1,4 +1,4 @@
-"""The training loop: what it refuses, what it hands back, and that it pickles."""
+"""Tests of `Trainer` validation, results and pickling."""
 
 import pickle
 
@@ -9,17 +9,17 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")
 
 
-def training(text="synchronous", **changes):
-    return Training(**{"strategy": parse(text), "task": Digits(), "steps": 3, "batch": 7, **changes})
+def make_trainer(text="synchronous", **changes):
+    return Trainer(**{"strategy": parse(text), "task": Digits(), "steps": 3, "batch": 7, **changes})
 
 
 def test_results_and_step_marks():
-    record = SimulatedEngine().run(training(), CLUSTER, workers=2)
+    record = SimulatedEngine().run(make_trainer(), CLUSTER, workers=2)
     first, second = record.results
     assert first["samples"] == 3 * 4 and second["samples"] == 3 * 3
     assert len(first["losses"]) == 3 and first["final_loss"] == first["losses"][-1]
@@ -29,28 +29,28 @@ def test_results_and_step_marks():
 
 
 def test_services_return_nothing_and_end():
-    main = training("parameter_server:servers=2")
+    main = make_trainer("parameter_server:servers=2")
     record = SimulatedEngine().run(main, CLUSTER, workers=2, services=main.strategy.roles(2).services)
     assert record.results[2:] == [{}, {}]
 
 
 def test_without_evaluation_there_is_no_metric():
-    record = SimulatedEngine().run(training("single", evaluate=False), CLUSTER, workers=1)
+    record = SimulatedEngine().run(make_trainer("single", evaluate=False), CLUSTER, workers=1)
     assert record.results[0]["metric"] == {}
 
 
-def test_shapes_have_no_losses():
-    record = SimulatedEngine().run(training(), CLUSTER, workers=2, meta=True)
+def test_meta_run_has_no_losses():
+    record = SimulatedEngine().run(make_trainer(), CLUSTER, workers=2, meta=True)
     assert record.results[0]["losses"] == [None] * 3 and record.results[0]["metric"] == {}
 
 
-def test_a_batch_smaller_than_the_workers_is_refused():
+def test_too_small_batch_or_zero_steps_raises():
     with pytest.raises(TaskError, match="batch of 7 cannot be split among 8 workers"):
-        training().check(8)
+        make_trainer().check(8)
     with pytest.raises(TaskError, match="0 steps"):
-        training(steps=0).check(1)
+        make_trainer(steps=0).check(1)
 
 
-def test_it_pickles():
-    main = pickle.loads(pickle.dumps(training("parameter_server:servers=2")))
+def test_trainer_is_picklable():
+    main = pickle.loads(pickle.dumps(make_trainer("parameter_server:servers=2")))
     assert main.strategy == parse("parameter_server:servers=2") and isinstance(main.task, Digits)

@@ -1,1 +1,1 @@
-"""Constants of a cluster by measurement: what is measured on its ranks, what is fitted to it, the file that says so."""
+"""Cluster calibration: benchmark devices and links, and fit a cluster description to the results."""

@@ -1,11 +1,11 @@
-"""The whole of it: measure on all ranks, fit a cluster, and hold it against the collectives that were measured.
+"""Benchmark all ranks, fit a cluster, and check the fit against the measured collectives.
 
-    devices -> pairs -> topology -> collectives -> cluster with origins -> the same collectives, simulated on it
-                                    (of one host: what its ranks take from each other, too)
+    devices -> rank pairs -> topology -> collectives -> fitted cluster -> the same collectives, simulated
+                                         (on a single host, also contention between ranks)
 
 Source: the interconnect part of Ren, Yoo and Hoisie, "Performance Analysis of Deep Learning Workloads on Leading-edge
-Systems" (2019, arXiv 1905.08764): collectives by size, told as bus bandwidth. Differs from the paper: they measured
-all-reduce and broadcast by NCCL's tests from 1 MB to 1 GB, and fitted nothing.
+Systems" (2019, arXiv 1905.08764): collectives by size, reported as bus bandwidth. Differs from the paper: they measured
+all-reduce and broadcast with NCCL's tests from 1 MB to 1 GB, and fitted nothing.
 """
 
 from __future__ import annotations
@@ -14,149 +14,178 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from geartrain.analysis.calibration.collectives import TimeCollectives, asks, joined
-from geartrain.analysis.calibration.contention import TimeSharing, shared
-from geartrain.analysis.calibration.description import Found, describe, written
-from geartrain.analysis.calibration.devices import MEASURED_TYPES, DeviceRates, TimeDevices
-from geartrain.analysis.calibration.effort import EXACT, Effort
-from geartrain.analysis.calibration.fit import ANY, fit_machines, fit_pairs, tolerance_for
-from geartrain.analysis.calibration.pairs import Pair, PairTimes, TimePairs, TimeTogether, all_pairs, first_pairs, ways
-from geartrain.analysis.calibration.site import InOrder, Site
-from geartrain.analysis.calibration.surroundings import Surroundings, look_around
+from geartrain.analysis.calibration.budget import EXACT_BUDGET, MeasurementBudget
+from geartrain.analysis.calibration.build_cluster import CalibrationData, build_cluster, round_constant
+from geartrain.analysis.calibration.collectives import CollectiveBenchmark, collectives_to_time, merge_rank_timings
+from geartrain.analysis.calibration.contention import ContentionBenchmark, fit_contention
+from geartrain.analysis.calibration.devices import MEASURED_DTYPES, DeviceBenchmark, DeviceRates
+from geartrain.analysis.calibration.host_info import RankHostInfo, collect_host_info
+from geartrain.analysis.calibration.point_to_point import (
+    PairTimes,
+    PingPongBenchmark,
+    RankPair,
+    SharedLinkBenchmark,
+    all_pairs,
+    estimate_links,
+    initial_pairs,
+)
+from geartrain.analysis.calibration.runners import BenchmarkRunner, SequentialPrograms
+from geartrain.analysis.calibration.topology_fit import (
+    INFINITE_TOLERANCE,
+    fit_multi_device_nodes,
+    fit_pairs,
+    tolerance_for,
+)
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.fields import DataType
 from geartrain.perf.cluster.measured import CollectiveTime
 from geartrain.perf.cluster.spec import Cluster
 
-Stage = Callable[[str], AbstractContextManager[object]]
-"""Is entered while something is done; the text says what."""
+StageReporter = Callable[[str], AbstractContextManager[object]]
+"""Progress callback: takes the description of a stage and returns a context manager to run it in."""
 
 
 @dataclass(frozen=True)
-class Prediction:
-    """A collective as it was measured, and as the simulated engine has it on the fitted cluster."""
+class CollectivePrediction:
+    """The measured time of a collective and its simulated time on the fitted cluster, in seconds."""
 
     measured: CollectiveTime
     simulated: float
 
     @property
     def error(self) -> float:
-        """Of the simulated time, relative to the measured one."""
+        """Relative error of the simulated time against the measured median."""
         return self.simulated / self.measured.time - 1 if self.measured.time else 0.0
 
     @property
-    def error_of_least(self) -> float:
-        """The same, relative to the least of the repeats, which a busy host has delayed least."""
+    def error_vs_min(self) -> float:
+        """Relative error against the fastest repeat, which is the least affected by host load."""
         return self.simulated / self.measured.min_time - 1 if self.measured.min_time else 0.0
 
 
 @dataclass(frozen=True)
 class Calibration:
-    """What came of it.
+    """The fitted cluster, with predicted times for the measured collectives.
 
     Attributes:
-        cluster: with origins and what was measured.
-        predictions: for each collective and size.
-        notes: what a reader of the numbers must know.
+        cluster: Fitted cluster, including the measurements and the origin of each constant.
+        predictions: One entry per collective and size.
+        notes: Caveats about the measurements.
     """
 
     cluster: Cluster
-    predictions: tuple[Prediction, ...]
+    predictions: tuple[CollectivePrediction, ...]
     notes: tuple[str, ...]
 
 
 def calibrate(
-    site: Site, *, sizes: Sequence[int], effort: Effort, name: str, given: Cluster | None, stage: Stage
+    site: BenchmarkRunner,
+    *,
+    sizes: Sequence[int],
+    effort: MeasurementBudget,
+    name: str,
+    nominal_cluster: Cluster | None,
+    stage: StageReporter,
 ) -> Calibration:
-    """Measure a site and describe it as a cluster. Every process of the site calls it, with the same arguments.
+    """Benchmark the ranks of `site` and fit a cluster description to the results.
+
+    Every process of `site` must call this with the same arguments.
 
     Args:
-        sizes: of collectives, bytes.
-        effort: how much is measured; `EXACT` for a virtual clock.
-        name: of the cluster that comes out.
-        given: the cluster that an engine emulates or simulates, if any.
-        stage: told what is being done.
+        site: Runs the benchmarks on all ranks.
+        sizes: Collective sizes in bytes.
+        effort: Measurement budget; use `EXACT_BUDGET` with a virtual clock.
+        name: Name of the fitted cluster.
+        nominal_cluster: Cluster that the engine emulates or simulates, if any.
+        stage: Progress callback.
     """
     with stage("devices"):
-        results = site.run(InOrder((look_around, TimeDevices(effort, _types(site, given)))))
-    around: list[Surroundings] = [one for one, _ in results]
+        results = site.run(
+            SequentialPrograms((collect_host_info, DeviceBenchmark(effort, _dtypes_to_measure(site, nominal_cluster))))
+        )
+    host_infos: list[RankHostInfo] = [host_info for host_info, _ in results]
     devices: list[DeviceRates] = [rates for _, rates in results]
-    found = Found(site, around, devices, given)
+    data = CalibrationData(site, host_infos, devices, nominal_cluster)
     if site.num_ranks > 1:
         with stage("pairs of ranks, one at a time"):
-            _measure_pairs(found, effort)
+            _measure_pairs(data, effort)
         with stage(f"collectives of {len(sizes)} size(s)"):
-            asked = asks(sizes, site.num_ranks)
-            found.collectives = joined(site.run(TimeCollectives(asked, effort)))
-            if found.loopback:
-                _measure_sharing(found, effort)
-    cluster = describe(found, name)
-    predictions: tuple[Prediction, ...] = ()
-    if found.collectives:
+            specs = collectives_to_time(sizes, site.num_ranks)
+            data.collectives = merge_rank_timings(site.run(CollectiveBenchmark(specs, effort)))
+            if data.is_loopback:
+                _measure_contention(data, effort)
+    cluster = build_cluster(data, name)
+    predictions: tuple[CollectivePrediction, ...] = ()
+    if data.collectives:
         with stage("the same collectives, simulated on the fitted cluster"):
-            predictions = predict(cluster)
-    return Calibration(cluster, predictions, found.notes())
+            predictions = simulate_collectives(cluster)
+    return Calibration(cluster, predictions, data.notes())
 
 
-def predict(cluster: Cluster) -> tuple[Prediction, ...]:
-    """The times that the simulated engine has, on a cluster, for the collectives that were measured of it.
+def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
+    """Simulate each collective in `cluster.measured` and pair it with its measured time.
 
-    By its links: curves say what an all-reduce adds to computing, which is more than it takes after a barrier.
+    Only the link model is used. The fitted curves give the time that an all-reduce adds to compute, which is longer
+    than its time right after a barrier.
     """
     measured = cluster.measured
     if measured is None or not measured.collectives:
         return ()
     links = cluster.model_copy(update={"measured": None})
-    program = TimeCollectives(tuple((one.kind, one.size) for one in measured.collectives), EXACT)
+    program = CollectiveBenchmark(tuple((timing.kind, timing.size) for timing in measured.collectives), EXACT_BUDGET)
     record = SimulatedEngine().run(program, links, workers=measured.ranks, meta=True)
-    simulated = joined(record.results)
-    return tuple(Prediction(one, other.time) for one, other in zip(measured.collectives, simulated, strict=True))
+    simulated = merge_rank_timings(record.results)
+    return tuple(
+        CollectivePrediction(timing, other.time) for timing, other in zip(measured.collectives, simulated, strict=True)
+    )
 
 
-def _measure_sharing(found: Found, effort: Effort) -> None:
-    """What ranks of one host take from each other, and the curve of their all-reduces."""
-    sharing, found.curves = shared(found.site.run(TimeSharing(effort)))
-    found.sharing = (sharing,)
+def _measure_contention(data: CalibrationData, effort: MeasurementBudget) -> None:
+    """Measure contention between the ranks of one host and fit their all-reduce curve."""
+    sharing, data.curves = fit_contention(data.site.run(ContentionBenchmark(effort)))
+    data.contention = (sharing,)
 
 
-def _types(site: Site, given: Cluster | None) -> tuple[DataType, ...]:
-    """Those that are measured: of a virtual clock those that the cluster has a rate for, else all."""
-    if not site.exact or given is None:
-        return MEASURED_TYPES
-    known = {name for group in given.nodes for name in group.device.flops}
-    return tuple(name for name in MEASURED_TYPES if name in known)
+def _dtypes_to_measure(site: BenchmarkRunner, nominal_cluster: Cluster | None) -> tuple[DataType, ...]:
+    """Return the dtypes to benchmark: all, or under a virtual clock those with a known FLOP rate."""
+    if not site.exact or nominal_cluster is None:
+        return MEASURED_DTYPES
+    known = {name for group in nominal_cluster.nodes for name in group.device.flops}
+    return tuple(name for name in MEASURED_DTYPES if name in known)
 
 
-def _measure_pairs(found: Found, effort: Effort) -> None:
-    """Some pairs at first; the rest as well, if those are not as alike as a star has them."""
-    site = found.site
-    times = _time_pairs(site, first_pairs(site.num_ranks), effort)
-    _fit(found, times, effort)
-    if found.fit is None:
+def _measure_pairs(data: CalibrationData, effort: MeasurementBudget) -> None:
+    """Time a sample of rank pairs, then the remaining pairs if no star topology fits the sample."""
+    site = data.site
+    times = _time_pairs(site, initial_pairs(site.num_ranks), effort)
+    _fit_topology(data, times, effort)
+    if data.fit is None:
         rest = tuple(pair for pair in all_pairs(site.num_ranks) if pair not in times)
         times.update(_time_pairs(site, rest, effort))
-        _fit(found, times, effort)
+        _fit_topology(data, times, effort)
 
 
-def _time_pairs(site: Site, pairs: Sequence[Pair], effort: Effort) -> dict[Pair, PairTimes]:
-    return {pair: one for times in site.run(TimePairs(pairs, effort)) for pair, one in times.items()}
+def _time_pairs(
+    site: BenchmarkRunner, pairs: Sequence[RankPair], effort: MeasurementBudget
+) -> dict[RankPair, PairTimes]:
+    return {pair: timing for times in site.run(PingPongBenchmark(pairs, effort)) for pair, timing in times.items()}
 
 
-def _fit(found: Found, times: dict[Pair, PairTimes], effort: Effort) -> None:
-    site, nodes = found.site, found.around[0].nodes
-    found.ways = ways(times)
-    found.tolerance = ANY if found.loopback else tolerance_for(found.ways, site.exact)
+def _fit_topology(data: CalibrationData, times: dict[RankPair, PairTimes], effort: MeasurementBudget) -> None:
+    site, nodes = data.site, data.host_infos[0].nodes
+    data.links = estimate_links(times)
+    data.tolerance = INFINITE_TOLERANCE if data.is_loopback else tolerance_for(data.links, site.exact)
 
     def rounded(value: float) -> float:
-        return written(value, site.exact)
+        return round_constant(value, site.exact)
 
     def share_wire() -> bool:
         per_node = nodes.count(nodes[0])
         pair = (0, per_node)
-        size = times[pair].size if pair in times else max(one.size for one in times.values())
-        results = site.run(TimeTogether(pair, (1, per_node + 1), size, effort))
-        alone, together = next(one for one in results if one is not None)
+        size = times[pair].size if pair in times else max(timing.size for timing in times.values())
+        results = site.run(SharedLinkBenchmark(pair, (1, per_node + 1), size, effort))
+        alone, together = next(timing for timing in results if timing is not None)
         return bool(together > 1.5 * alone)
 
-    machines = fit_machines(found.ways, nodes, found.tolerance, rounded, share_wire)
-    found.fit = machines or fit_pairs(found.ways, site.num_ranks, found.tolerance, rounded)
+    machines = fit_multi_device_nodes(data.links, nodes, data.tolerance, rounded, share_wire)
+    data.fit = machines or fit_pairs(data.links, site.num_ranks, data.tolerance, rounded)

@@ -1,8 +1,8 @@
-"""Times of collectives by kind and size: from the moment that all are ready until the slowest has it done.
+"""Benchmark collectives by kind and size, from a barrier until the slowest rank finishes.
 
     time of a repeat = max over ranks of (end - begin), every rank having left a barrier just before
 
-Ranks leave a barrier at slightly different moments, which counts as time of the collective: microseconds.
+Ranks leave the barrier microseconds apart; this skew counts as time of the collective.
 """
 
 from __future__ import annotations
@@ -15,86 +15,95 @@ from typing import get_args
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.calibration.effort import Effort, finish_device
+from geartrain.analysis.calibration.budget import MeasurementBudget, synchronize_rank_device
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
 from geartrain.perf.cluster.measured import CollectiveKind, CollectiveTime
 from geartrain.training.core.context import Context
 
-KINDS: tuple[CollectiveKind, ...] = get_args(CollectiveKind)
-TINY = 4
-"""Bytes of the all-reduce that stands for the cost of a collective without bytes."""
+COLLECTIVE_KINDS: tuple[CollectiveKind, ...] = get_args(CollectiveKind)
+TINY_ALL_REDUCE_BYTES = 4
+"""Size of the all-reduce that measures the fixed overhead of a collective."""
 
-Ask = tuple[CollectiveKind, int]
-Times = dict[Ask, list[float]]
-_ELEMENT = 4
+SizedCollective = tuple[CollectiveKind, int]
+CollectiveTimings = dict[SizedCollective, list[float]]
+_ELEMENT_BYTES = 4
 
 
-def asks(sizes: Sequence[int], num_ranks: int) -> tuple[Ask, ...]:
-    """What is timed: the tiny all-reduce, then each kind at each size, rounded up to whole shares for all ranks."""
-    step = _ELEMENT * num_ranks
-    whole = dict.fromkeys(-(-size // step) * step for size in sizes)
-    return (("all_reduce", TINY), *((kind, size) for kind in KINDS for size in whole))
+def collectives_to_time(sizes: Sequence[int], num_ranks: int) -> tuple[SizedCollective, ...]:
+    """Return the (kind, bytes) pairs to time: a tiny all-reduce, then every kind at every size.
+
+    Sizes are rounded up so that they split evenly across ranks.
+    """
+    alignment = _ELEMENT_BYTES * num_ranks
+    aligned_sizes = dict.fromkeys(-(-size // alignment) * alignment for size in sizes)
+    return (
+        ("all_reduce", TINY_ALL_REDUCE_BYTES),
+        *((kind, size) for kind in COLLECTIVE_KINDS for size in aligned_sizes),
+    )
 
 
 @dataclass(frozen=True)
-class TimeCollectives:
-    """Program of a rank: times collectives, one after another. Returns the seconds of each repeat on this rank."""
+class CollectiveBenchmark:
+    """Per-rank program that times collectives in sequence and returns the seconds of each repeat."""
 
-    asked: Sequence[Ask]
-    effort: Effort
+    specs: Sequence[SizedCollective]
+    effort: MeasurementBudget
 
-    def __call__(self, ctx: Context) -> Times:
-        return {ask: self._repeats(ctx, prepared(ctx, *ask)) for ask in self.asked}
+    def __call__(self, ctx: Context) -> CollectiveTimings:
+        return {spec: self._time_repeats(ctx, prepare_collective(ctx, *spec)) for spec in self.specs}
 
-    def _repeats(self, ctx: Context, collective: Callable[[], object]) -> list[float]:
+    def _time_repeats(self, ctx: Context, collective: Callable[[], object]) -> list[float]:
         if self.effort.exact:
-            return [_once(ctx, collective)]
-        warm = [_once(ctx, collective) for _ in range(2)]
-        num = agreed_repeats(ctx, self.effort, warm[-1])
-        return [_once(ctx, collective) for _ in range(num)]
+            return [_time_once(ctx, collective)]
+        warmup_times = [_time_once(ctx, collective) for _ in range(2)]
+        num_repeats = broadcast_repeat_count(ctx, self.effort, warmup_times[-1])
+        return [_time_once(ctx, collective) for _ in range(num_repeats)]
 
 
-def joined(results: Sequence[Times]) -> tuple[CollectiveTime, ...]:
-    """Median and least over the repeats, of the slowest rank of each."""
+def merge_rank_timings(results: Sequence[CollectiveTimings]) -> tuple[CollectiveTime, ...]:
+    """Take the slowest rank of each repeat, and return the median and minimum per collective."""
     rows = []
-    for ask in results[0]:
-        slowest = [max(one) for one in zip(*(times[ask] for times in results), strict=True)]
-        rows.append(CollectiveTime(kind=ask[0], size=ask[1], time=statistics.median(slowest), min_time=min(slowest)))
+    for spec in results[0]:
+        slowest = [max(rank_times) for rank_times in zip(*(times[spec] for times in results), strict=True)]
+        rows.append(CollectiveTime(kind=spec[0], size=spec[1], time=statistics.median(slowest), min_time=min(slowest)))
     return tuple(rows)
 
 
-def agreed_repeats(ctx: Context, effort: Effort, seconds: float) -> int:
-    """How often something is repeated that took rank 0 so long; every rank asks."""
-    num = torch.tensor([effort.repeats_for(seconds, 5 * effort.repeats)], device=ctx.device)
-    dist.broadcast(num, group=ctx.workers, group_src=0)
-    return int(num.item())
+def broadcast_repeat_count(ctx: Context, effort: MeasurementBudget, seconds: float) -> int:
+    """Return the repeat count that rank 0 derives from its `seconds`. All ranks must call this."""
+    num_repeats = torch.tensor([effort.repeats_for(seconds, 5 * effort.repeats)], device=ctx.device)
+    dist.broadcast(num_repeats, group=ctx.workers, group_src=0)
+    return int(num_repeats.item())
 
 
-def _once(ctx: Context, collective: Callable[[], object]) -> float:
+def _time_once(ctx: Context, collective: Callable[[], object]) -> float:
     dist.barrier(group=ctx.workers)
-    finish_device(ctx)
+    synchronize_rank_device(ctx)
     begin = ctx.clock.now()
     collective()
-    finish_device(ctx)
+    synchronize_rank_device(ctx)
     return ctx.clock.now() - begin
 
 
-def prepared(ctx: Context, kind: CollectiveKind, size: int) -> Callable[[], object]:
-    """The collective, ready to be called. `size` as in `geartrain.perf.comm.collectives`."""
-    group, numel = ctx.workers, size // _ELEMENT
-    whole = torch.zeros(numel, device=ctx.device)
-    share = torch.zeros(numel // ctx.num_workers, device=ctx.device)
+def prepare_collective(ctx: Context, kind: CollectiveKind, size: int) -> Callable[[], object]:
+    """Allocate buffers and return a function that runs the collective.
+
+    `size` is in bytes, as defined in `geartrain.perf.comm.collectives`.
+    """
+    group, numel = ctx.workers, size // _ELEMENT_BYTES
+    full = torch.zeros(numel, device=ctx.device)
+    shard = torch.zeros(numel // ctx.num_workers, device=ctx.device)
     match kind:
         case "all_reduce":
-            return lambda: dist.all_reduce(whole, group=group)
+            return lambda: dist.all_reduce(full, group=group)
         case "broadcast":
-            return lambda: dist.broadcast(whole, group=group, group_src=0)
+            return lambda: dist.broadcast(full, group=group, group_src=0)
         case "reduce":
-            return lambda: dist.reduce(whole, group=group, group_dst=0)
+            return lambda: dist.reduce(full, group=group, group_dst=0)
         case "all_gather":
-            return lambda: all_gather_single(whole, share, group=group)
+            return lambda: all_gather_single(full, shard, group=group)
         case "reduce_scatter":
-            return lambda: reduce_scatter_single(share, whole, group=group)
+            return lambda: reduce_scatter_single(shard, full, group=group)
         case "all_to_all":
-            other = torch.empty_like(whole)
-            return lambda: dist.all_to_all_single(other, whole, group=group)
+            output = torch.empty_like(full)
+            return lambda: dist.all_to_all_single(output, full, group=group)

@@ -1,18 +1,17 @@
-"""What ranks of one host take from each other: its cores and memory while all compute, and while a collective runs.
+"""Measure how ranks on one host contend for cores and memory, during compute and collectives.
 
-    slowdown    = seconds of a round of computing, all ranks at once / seconds of a round, one rank alone; the same for
-                  sums of tensors that no cache holds (`memory_slowdown`)
-    all-reduce  = seconds of a round with an all-reduce after it, of the slowest rank - a round, all ranks at once
-    steals      = (seconds that all-reduces run beside computing - rounds of that time * a round, all ranks at once)
-                  / seconds that as many all-reduces add to a round
+    slowdown          = time of a compute round on all ranks at once / time of a round on one rank alone
+    memory slowdown   = the same ratio for additions on tensors too large for any cache
+    all-reduce        = time of a round followed by an all-reduce, on the slowest rank - concurrent round time
+    overlap slowdown  = (time of all-reduces overlapped with compute - rounds completed * concurrent round time)
+                        / time that as many all-reduces add to a round
 
-A round takes a few milliseconds, so that an all-reduce finds what it finds in a step: ranks that come at different
-moments, caches full of other things, and a core that has gone to sleep or to another rank. One after another without
-computing they are several times as fast. Means, not medians, of rounds without collectives: where there are more ranks
-than cores most operations are undisturbed and a few wait for a core.
+A round takes a few milliseconds, so an all-reduce runs as it does in a training step: ranks arrive at different times,
+caches are cold, and a core may be asleep or running another rank. Back-to-back all-reduces are several times faster.
+Rounds without collectives use means rather than medians: with more ranks than cores, most operations run undisturbed
+and a few wait for a core.
 
-All of it is measured in several turns, of which the one in the middle counts, each begun when the host is still
-(`calibration.quiet_host`).
+Results are medians over several trials, each started when the host is quiet (`calibration.quiet_host`).
 """
 
 from __future__ import annotations
@@ -24,171 +23,206 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.calibration.collectives import Ask, Times, agreed_repeats, prepared
-from geartrain.analysis.calibration.effort import Effort, KiB, MiB
-from geartrain.analysis.calibration.operations import last_cache
+from geartrain.analysis.calibration.budget import KiB, MeasurementBudget, MiB
+from geartrain.analysis.calibration.collectives import (
+    CollectiveTimings,
+    SizedCollective,
+    broadcast_repeat_count,
+    prepare_collective,
+)
+from geartrain.analysis.calibration.op_benchmark import last_level_cache_bytes
 from geartrain.analysis.calibration.quiet_host import QuietHost
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveTime, Sharing
+from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveTime, HostContention
 from geartrain.perf.comm.curves import fit_curve
 from geartrain.training.core.context import Context
 
-_TURNS = 5  # chosen, as are the following
-_PATIENCE = 100  # times the seconds of one measurement
-_ROWS, _PRODUCTS = 256, 10  # of a round
-_SUMMED, _SUMS = 256 * KiB, 60
-_BESIDE: Ask = ("all_reduce", 16 * MiB)
-_SHORTEST = 1e-6  # seconds
-_SMALLEST, _LARGEST = KiB, 64 * MiB
+_NUM_TRIALS = 5  # chosen, as are the following
+_TIMEOUT_FACTOR = 100  # multiple of the time budget of one measurement
+_ROWS, _NUM_MATMULS = 256, 10  # per compute round
+_ADD_BYTES, _NUM_ADDS = 256 * KiB, 60
+_OVERLAPPED_ALL_REDUCE: SizedCollective = ("all_reduce", 16 * MiB)
+_MIN_SECONDS = 1e-6  # seconds
+_MIN_BYTES, _MAX_BYTES = KiB, 64 * MiB
 
 
 @dataclass(frozen=True)
-class Turn:
-    """What a rank measured in one turn, in seconds.
+class ContentionTrial:
+    """One rank's timings from one contention trial, in seconds.
 
     Attributes:
-        near: mean round of computing in caches, by this rank alone and by all at once.
-        far: the same of sums in memory.
-        after: rounds in caches with an all-reduce after them.
-        beside: mean all-reduce that runs beside such rounds, and how many rounds there were.
+        compute_bound: Mean time of an in-cache compute round, as (this rank alone, all ranks at once).
+        memory_bound: The same pair for additions that miss the cache.
+        with_all_reduce: Times of compute rounds followed by an all-reduce.
+        overlapped: Mean time of an all-reduce overlapped with compute rounds, and the rounds completed meanwhile.
     """
 
-    near: tuple[float, float]
-    far: tuple[float, float]
-    after: Times
-    beside: tuple[float, float]
+    compute_bound: tuple[float, float]
+    memory_bound: tuple[float, float]
+    with_all_reduce: CollectiveTimings
+    overlapped: tuple[float, float]
 
 
 @dataclass(frozen=True)
-class TimeSharing:
-    """Program of a rank.
+class ContentionBenchmark:
+    """Per-rank program that measures contention between the ranks of one host.
 
     Args:
-        effort: how much is measured.
+        effort: Measurement budget.
     """
 
-    effort: Effort
+    effort: MeasurementBudget
 
-    def __call__(self, ctx: Context) -> list[Turn]:
-        near, far, still = _near(), _far(), QuietHost(ctx, _PATIENCE * self.effort.seconds)
-        collectives = {ask: prepared(ctx, *ask) for ask in [*_sizes(self.effort, ctx.num_workers), _BESIDE]}
-        turns = []
-        for _ in range(_TURNS):
-            rounds = self._alone_and_together(ctx, near, still), self._alone_and_together(ctx, far, still)
-            after = {ask: self._after(ctx, near, collective, still) for ask, collective in collectives.items()}
-            turns.append(Turn(*rounds, after, self._beside(ctx, near, len(after[_BESIDE]), still)))
-        return turns
+    def __call__(self, ctx: Context) -> list[ContentionTrial]:
+        compute_round, memory_round, quiet_host = (
+            _make_compute_bound_round(),
+            _make_memory_bound_round(),
+            QuietHost(ctx, _TIMEOUT_FACTOR * self.effort.seconds),
+        )
+        collectives = {
+            spec: prepare_collective(ctx, *spec)
+            for spec in [*_all_reduce_specs(self.effort, ctx.num_workers), _OVERLAPPED_ALL_REDUCE]
+        }
+        trials = []
+        for _ in range(_NUM_TRIALS):
+            rounds = (
+                self._time_solo_and_concurrent(ctx, compute_round, quiet_host),
+                self._time_solo_and_concurrent(ctx, memory_round, quiet_host),
+            )
+            after = {
+                spec: self._time_with_collective(ctx, compute_round, collective, quiet_host)
+                for spec, collective in collectives.items()
+            }
+            trials.append(
+                ContentionTrial(
+                    *rounds,
+                    after,
+                    self._time_overlapped(ctx, compute_round, len(after[_OVERLAPPED_ALL_REDUCE]), quiet_host),
+                )
+            )
+        return trials
 
-    def _alone_and_together(self, ctx: Context, one: Callable[[], object], still: QuietHost) -> tuple[float, float]:
-        """Mean seconds of a round: one rank after another, then all at once."""
+    def _time_solo_and_concurrent(
+        self, ctx: Context, run_round: Callable[[], object], quiet_host: QuietHost
+    ) -> tuple[float, float]:
+        """Return the mean seconds per compute round with this rank alone and with all ranks running."""
         alone = 0.0
-        for turn in range(ctx.num_workers):
-            still.wait()
-            if turn == ctx.rank:
-                alone = self._mean(ctx, one)
-        still.wait()
-        return alone, self._mean(ctx, one)
+        for active_rank in range(ctx.num_workers):
+            quiet_host.wait()
+            if active_rank == ctx.rank:
+                alone = self._mean_round_time(ctx, run_round)
+        quiet_host.wait()
+        return alone, self._mean_round_time(ctx, run_round)
 
-    def _mean(self, ctx: Context, one: Callable[[], object]) -> float:
-        one()
+    def _mean_round_time(self, ctx: Context, run_round: Callable[[], object]) -> float:
+        run_round()
         begin, count = ctx.clock.now(), 0
         while count < 3 or ctx.clock.now() - begin < self.effort.seconds:
-            one()
+            run_round()
             count += 1
         return (ctx.clock.now() - begin) / count
 
-    def _after(
-        self, ctx: Context, one: Callable[[], object], collective: Callable[[], object], still: QuietHost
+    def _time_with_collective(
+        self, ctx: Context, run_round: Callable[[], object], collective: Callable[[], object], quiet_host: QuietHost
     ) -> list[float]:
-        def lasted() -> float:
+        def time_round() -> float:
             begin = ctx.clock.now()
-            one()
+            run_round()
             collective()
             return ctx.clock.now() - begin
 
-        still.wait()
-        lasted()
-        num = agreed_repeats(ctx, replace(self.effort, seconds=self.effort.seconds / 2), lasted())
-        return [lasted() for _ in range(num)]
+        quiet_host.wait()
+        time_round()
+        num_repeats = broadcast_repeat_count(ctx, replace(self.effort, seconds=self.effort.seconds / 2), time_round())
+        return [time_round() for _ in range(num_repeats)]
 
-    def _beside(self, ctx: Context, one: Callable[[], object], num: int, still: QuietHost) -> tuple[float, float]:
-        tensor = torch.ones(_BESIDE[1] // 4)
-        still.wait()
+    def _time_overlapped(
+        self, ctx: Context, run_round: Callable[[], object], num_repeats: int, quiet_host: QuietHost
+    ) -> tuple[float, float]:
+        tensor = torch.ones(_OVERLAPPED_ALL_REDUCE[1] // 4)
+        quiet_host.wait()
         begin, count = ctx.clock.now(), 0
-        for _ in range(num):
+        for _ in range(num_repeats):
             work = dist.all_reduce(tensor, group=ctx.workers, async_op=True)
             while not work.is_completed():
-                one()
+                run_round()
                 count += 1
-        return (ctx.clock.now() - begin) / num, count / num
+        return (ctx.clock.now() - begin) / num_repeats, count / num_repeats
 
 
-def _sizes(effort: Effort, num_ranks: int) -> list[Ask]:
-    """All-reduces of sizes that double, each a whole number of elements for every rank."""
-    size, asked = _SMALLEST * num_ranks, list[Ask]()
-    while size <= min(_LARGEST, effort.largest):
-        asked.append(("all_reduce", size))
+def _all_reduce_specs(effort: MeasurementBudget, num_ranks: int) -> list[SizedCollective]:
+    """Return all-reduces of doubling sizes that split evenly across ranks."""
+    size, specs = _MIN_BYTES * num_ranks, list[SizedCollective]()
+    while size <= min(_MAX_BYTES, effort.max_message_bytes):
+        specs.append(("all_reduce", size))
         size *= 2
-    return asked
+    return specs
 
 
-def _near() -> Callable[[], None]:
-    """A round of products, which need a core, and sums in its cache: a few milliseconds."""
-    left, right, row = torch.ones(_ROWS, _ROWS), torch.ones(_ROWS, _ROWS), torch.ones(_SUMMED // 4)
+def _make_compute_bound_round() -> Callable[[], None]:
+    """Return a function that runs a few milliseconds of matmuls and in-cache additions."""
+    left, right, row = torch.ones(_ROWS, _ROWS), torch.ones(_ROWS, _ROWS), torch.ones(_ADD_BYTES // 4)
 
-    def one() -> None:
-        for _ in range(_PRODUCTS):
+    def run_round() -> None:
+        for _ in range(_NUM_MATMULS):
             torch.mm(left, right)
-        for _ in range(_SUMS):
+        for _ in range(_NUM_ADDS):
             torch.add(row, 1.0)
 
-    return one
+    return run_round
 
 
-def _far() -> Callable[[], object]:
-    """A sum over a tensor that no cache holds."""
-    large = torch.ones(2 * last_cache() // 4)
+def _make_memory_bound_round() -> Callable[[], object]:
+    """Return a function that adds to a tensor too large for any cache."""
+    large = torch.ones(2 * last_level_cache_bytes() // 4)
     return lambda: large.add_(1.0)
 
 
-def shared(ranks: Sequence[Sequence[Turn]]) -> tuple[Sharing, tuple[CollectiveCurve, ...]]:
-    """What ranks take from each other and, where enough sizes were measured, the curve of their all-reduces.
+def fit_contention(
+    trials_by_rank: Sequence[Sequence[ContentionTrial]],
+) -> tuple[HostContention, tuple[CollectiveCurve, ...]]:
+    """Return the contention factors and, if enough sizes were measured, the all-reduce curve.
 
     Args:
-        ranks: of each its turns.
+        trials_by_rank: Result of `ContentionBenchmark` on each rank.
     """
-    turns = list(zip(*ranks, strict=True))
-    usual = [statistics.fmean(one.near[1] for one in turn) for turn in turns]
-    pairs = list(zip(turns, usual, strict=True))
+    trials = list(zip(*trials_by_rank, strict=True))
+    round_times = [statistics.fmean(rank_trial.compute_bound[1] for rank_trial in trial) for trial in trials]
+    pairs = list(zip(trials, round_times, strict=True))
     added = {
-        ask: max(_SHORTEST, statistics.median(_slowest(turn, ask) - each for turn, each in pairs))
-        for ask in ranks[0][0].after
+        spec: max(
+            _MIN_SECONDS, statistics.median(_slowest_rank_time(trial, spec) - round_time for trial, round_time in pairs)
+        )
+        for spec in trials_by_rank[0][0].with_all_reduce
     }
-    lost = statistics.median(
-        statistics.fmean(one.beside[0] - one.beside[1] * each for one in turn) for turn, each in pairs
+    lost_compute = statistics.median(
+        statistics.fmean(rank_trial.beside[0] - rank_trial.beside[1] * round_time for rank_trial in trial)
+        for trial, round_time in pairs
     )
-    sharing = Sharing(
-        ranks=len(ranks),
-        slowdown=_slowdown([one.near for turn in turns for one in turn]),
-        memory_slowdown=_slowdown([one.far for turn in turns for one in turn]),
-        cache=last_cache(),
-        overlap_slowdown=max(0.0, lost / added[_BESIDE]),
+    sharing = HostContention(
+        ranks=len(trials_by_rank),
+        slowdown=_slowdown([rank_trial.compute_bound for trial in trials for rank_trial in trial]),
+        memory_slowdown=_slowdown([rank_trial.memory_bound for trial in trials for rank_trial in trial]),
+        cache=last_level_cache_bytes(),
+        overlap_slowdown=max(0.0, lost_compute / added[_OVERLAPPED_ALL_REDUCE]),
     )
     times = [CollectiveTime(kind=kind, size=size, time=time, min_time=time) for (kind, size), time in added.items()]
     try:
-        return sharing, (fit_curve("all_reduce", len(ranks), times),)
+        return sharing, (fit_curve("all_reduce", len(trials_by_rank), times),)
     except ConfigurationError:
         return sharing, ()
 
 
 def _slowdown(rounds: Sequence[tuple[float, float]]) -> float:
-    """Of ranks that compute at once, against one alone."""
+    """Return the ratio of concurrent to solo compute time, at least 1."""
     return max(
         1.0, statistics.median(together for _, together in rounds) / statistics.median(alone for alone, _ in rounds)
     )
 
 
-def _slowest(turn: Sequence[Turn], ask: Ask) -> float:
-    """Median over the repeats of the slowest rank."""
-    slowest: list[float] = [max(repeat) for repeat in zip(*(one.after[ask] for one in turn), strict=True)]
+def _slowest_rank_time(trial: Sequence[ContentionTrial], spec: SizedCollective) -> float:
+    """Return the median, over repeats, of the slowest rank's time."""
+    slowest: list[float] = [
+        max(repeat) for repeat in zip(*(rank_trial.with_all_reduce[spec] for rank_trial in trial), strict=True)
+    ]
     return statistics.median(slowest)

@@ -1,11 +1,11 @@
-"""What a device computes with: rates by data type, rate of its memory, the time of launching an operation.
+"""Benchmark a device: FLOP/s by dtype, memory bandwidth and launch overhead.
 
-    launch overhead   an operation on one element, without its bytes
-    memory rate       2 S / (copy of S bytes - copy of one element)      S read and S written
-    compute rate      2 n^3 / (product of n x n matrices - launch)       n grows until a product takes long enough
-    reduction rate    S / (adding S bytes to S others)
+    launch overhead    time of a one-element operation, minus its memory traffic
+    memory bandwidth   2 S / (copy of S bytes - copy of one element)     S read and S written
+    compute rate       2 n^3 / (n x n matmul - launch)                   n grows until the matmul takes long enough
+    reduction rate     S / (adding two tensors of S bytes)
 
-Ranks are measured in turn, as those of one host would take each other's cores. The least of the repeats counts.
+Ranks are measured one at a time, because ranks on one host would compete for cores. The fastest repeat is used.
 """
 
 from __future__ import annotations
@@ -17,34 +17,35 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.calibration.effort import Effort, MiB, finish_device
+from geartrain.analysis.calibration.budget import MeasurementBudget, MiB, synchronize_rank_device
 from geartrain.perf.cluster.fields import DataType
 from geartrain.training.core.context import Context
 
-_TYPES: dict[DataType, torch.dtype] = {
+_DTYPES: dict[DataType, torch.dtype] = {
     "fp64": torch.float64,
     "fp32": torch.float32,
     "bf16": torch.bfloat16,
     "fp16": torch.float16,
 }
-MEASURED_TYPES: tuple[DataType, ...] = tuple(_TYPES)
-_LARGE = 64 * MiB  # bytes that are copied: more than caches hold; chosen
-_IN_A_ROW = 100  # launches that are timed together; chosen
-_ROUNDING = 1e-3  # share of a launch below which it is none; chosen
-_LONG_ENOUGH = 0.02  # seconds of a product; chosen
+MEASURED_DTYPES: tuple[DataType, ...] = tuple(_DTYPES)
+_COPY_BYTES = 64 * MiB  # larger than the caches; chosen
+_LAUNCHES_PER_SAMPLE = 100  # launches that are timed together; chosen
+_MIN_LAUNCH_FRACTION = 1e-3  # smaller launch overheads are rounded to zero; chosen
+_MIN_MATMUL_SECONDS = 0.02  # chosen
 
 
 @dataclass(frozen=True)
 class DeviceRates:
-    """What one rank's device reached.
+    """Measured throughput of one rank's device.
 
     Attributes:
-        name, memory: of the device; of a CPU its share of the host's memory is not known here, and memory is 0.
-        threads: that an operation could use; 0 on an accelerator.
+        name: Device name.
+        memory: Capacity in bytes; 0 for a CPU, whose share of host memory is unknown here.
+        threads: Number of intra-op threads; 0 on an accelerator.
         flops: FLOP per second by data type.
         memory_rate, reduction_rate: bytes per second.
         launch_overhead: seconds.
-        spread: by how much the median of the copies lies above the least, relative to it.
+        spread: Median copy time divided by the minimum, minus 1.
     """
 
     name: str
@@ -58,74 +59,74 @@ class DeviceRates:
 
 
 @dataclass(frozen=True)
-class TimeDevices:
-    """Program of a rank: measures its device while all others wait."""
+class DeviceBenchmark:
+    """Per-rank program that benchmarks each rank's device while the other ranks wait."""
 
-    effort: Effort
-    types: tuple[DataType, ...] = MEASURED_TYPES
+    effort: MeasurementBudget
+    dtypes: tuple[DataType, ...] = MEASURED_DTYPES
 
     def __call__(self, ctx: Context) -> DeviceRates | None:
-        found = None
-        for turn in range(ctx.num_workers):
-            if turn == ctx.rank:
-                found = self._measured(ctx)
+        rates = None
+        for active_rank in range(ctx.num_workers):
+            if active_rank == ctx.rank:
+                rates = self._measure(ctx)
             if ctx.num_workers > 1:
                 dist.barrier(group=ctx.workers)
-        return found
+        return rates
 
-    def _measured(self, ctx: Context) -> DeviceRates:
-        one, other = (torch.zeros(1, device=ctx.device) for _ in range(2))
-        large, source = (torch.zeros(_LARGE // 4, device=ctx.device) for _ in range(2))
-        tiny = min(self._times(ctx, lambda: one.copy_(other), _IN_A_ROW))
-        copies = self._times(ctx, lambda: large.copy_(source))
-        memory_rate = (2 * _LARGE - 8) / (min(copies) - tiny)
+    def _measure(self, ctx: Context) -> DeviceRates:
+        tiny_dst, tiny_src = (torch.zeros(1, device=ctx.device) for _ in range(2))
+        large, source = (torch.zeros(_COPY_BYTES // 4, device=ctx.device) for _ in range(2))
+        tiny = min(self._time_repeats(ctx, lambda: tiny_dst.copy_(tiny_src), _LAUNCHES_PER_SAMPLE))
+        copy_times = self._time_repeats(ctx, lambda: large.copy_(source))
+        memory_rate = (2 * _COPY_BYTES - 8) / (min(copy_times) - tiny)
         launch = tiny - 8 / memory_rate
-        if launch < _ROUNDING * tiny:
+        if launch < _MIN_LAUNCH_FRACTION * tiny:
             launch = 0.0
         rates = DeviceRates(
             name="cpu",
             memory=0,
             threads=torch.get_num_threads(),
-            flops={name: self._flops(ctx, _TYPES[name], launch) for name in self.types if name in _TYPES},
+            flops={name: self._measure_flops(ctx, _DTYPES[name], launch) for name in self.dtypes if name in _DTYPES},
             memory_rate=memory_rate,
-            reduction_rate=_LARGE / min(self._times(ctx, lambda: large.add_(source))),
+            reduction_rate=_COPY_BYTES / min(self._time_repeats(ctx, lambda: large.add_(source))),
             launch_overhead=launch,
-            spread=statistics.median(copies) / min(copies) - 1,
+            spread=statistics.median(copy_times) / min(copy_times) - 1,
         )
-        return self._of_accelerator(ctx, rates, launch) if ctx.device.type == "cuda" else rates
+        return self._add_cuda_properties(ctx, rates, launch) if ctx.device.type == "cuda" else rates
 
-    def _of_accelerator(self, ctx: Context, rates: DeviceRates, launch: float) -> DeviceRates:
-        there = torch.cuda.get_device_properties(ctx.device)
-        before = torch.get_float32_matmul_precision()
+    def _add_cuda_properties(self, ctx: Context, rates: DeviceRates, launch: float) -> DeviceRates:
+        properties = torch.cuda.get_device_properties(ctx.device)
+        old_precision = torch.get_float32_matmul_precision()
         torch.set_float32_matmul_precision("high")
         try:
-            tf32 = self._flops(ctx, torch.float32, launch)
+            tf32 = self._measure_flops(ctx, torch.float32, launch)
         finally:
-            torch.set_float32_matmul_precision(before)
+            torch.set_float32_matmul_precision(old_precision)
         flops = {**rates.flops, "tf32": tf32}
-        return replace(rates, name=there.name, memory=there.total_memory, threads=0, flops=flops)
+        return replace(rates, name=properties.name, memory=properties.total_memory, threads=0, flops=flops)
 
-    def _flops(self, ctx: Context, dtype: torch.dtype, launch: float) -> float:
-        rows = self.effort.product if self.effort.exact else 256
+    def _measure_flops(self, ctx: Context, dtype: torch.dtype, launch: float) -> float:
+        rows = self.effort.max_matmul_size if self.effort.exact else 256
         while True:
             left, right = (torch.ones(rows, rows, dtype=dtype, device=ctx.device) for _ in range(2))
-            times = self._times(ctx, lambda left=left, right=right: torch.mm(left, right))  # type: ignore[misc]
-            if rows >= self.effort.product or min(times) >= _LONG_ENOUGH:
+            times = self._time_repeats(ctx, lambda left=left, right=right: torch.mm(left, right))  # type: ignore[misc]
+            if rows >= self.effort.max_matmul_size or min(times) >= _MIN_MATMUL_SECONDS:
                 return float(2 * rows**3 / (min(times) - launch))
             rows *= 2
 
-    def _times(self, ctx: Context, operation: Callable[[], object], in_a_row: int = 1) -> list[float]:
-        """Seconds of an operation, repeat by repeat."""
+    def _time_repeats(self, ctx: Context, operation: Callable[[], object], num_calls: int = 1) -> list[float]:
+        """Return the seconds per call of `operation`, one value per repeat."""
         if not self.effort.exact:
             operation()
-        first = self._once(ctx, operation, in_a_row)
-        more = self.effort.repeats_for(first * in_a_row, self.effort.repeats) - 1
-        return [first, *(self._once(ctx, operation, in_a_row) for _ in range(more))]
+        first = self._time_once(ctx, operation, num_calls)
+        remaining = self.effort.repeats_for(first * num_calls, self.effort.repeats) - 1
+        return [first, *(self._time_once(ctx, operation, num_calls) for _ in range(remaining))]
 
-    def _once(self, ctx: Context, operation: Callable[[], object], in_a_row: int) -> float:
-        finish_device(ctx)
+    def _time_once(self, ctx: Context, operation: Callable[[], object], num_calls: int) -> float:
+        synchronize_rank_device(ctx)
         begin = ctx.clock.now()
-        for _ in range(in_a_row):
+        for _ in range(num_calls):
             operation()
-        finish_device(ctx)
-        return (ctx.clock.now() - begin) / in_a_row
+        synchronize_rank_device(ctx)
+        return (ctx.clock.now() - begin) / num_calls

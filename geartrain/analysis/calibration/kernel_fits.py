@@ -1,11 +1,11 @@
-"""Curves and fits of kernels from measured times; the error is told of kernels that were held out.
+"""Fit kernel time models to measurements, and report their error on held-out kernels.
 
-    curve      per doubling of bytes the geometric mean over the operations of the class; what falls is pooled
-    product    seconds = overhead + x / rate,   x = 2 m n k (1 + h0 / m) (1 + h1 / n) (1 + h2 / k) times count
-               overhead and rate by least squares of relative errors, halves by coordinate descent on a grid
+    curve      geometric mean over a kernel class per doubling of bytes; decreasing points are pooled
+    matmul     seconds = overhead + x / rate,   x = 2 m n k (1 + h0 / m) (1 + h1 / n) (1 + h2 / k) times count
+               overhead and rate by least squares of relative errors, h0 to h2 by coordinate descent on a grid
 
-Source: kernels by class of Lin et al. (2024, arXiv 2404.12674). Differs from the paper: it trains a small network
-for products and convolutions; a form of five constants is told in a line, and fitted to thirty kernels.
+Source: the kernel classes of Lin et al. (2024, arXiv 2404.12674). Differs from the paper: it trains a small network for
+matmuls and convolutions; the five-constant formula here takes one line and can be fitted to thirty kernels.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from geartrain.perf.compute.curves import ProductFit, TimeCurve
+from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 
-Error = tuple[int, float, float]
-"""How many kernels were held out, and their mean and worst relative error."""
+HoldoutError = tuple[int, float, float]
+"""Number of held-out kernels, and their mean and maximum relative error."""
 
-_HALVES = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0)
+_HALF_RATE_SIZES = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0)
 _ROUNDS = 4
 
 
 @dataclass(frozen=True)
-class Product:
-    """A measured product of (m, k) and (k, n), `count` at once."""
+class MatmulTiming:
+    """Measured time of a batch of `count` matmuls of shapes `(m, k)` and `(k, n)`."""
 
     m: float
     n: float
@@ -36,9 +36,9 @@ class Product:
 
 
 def fit_curve(points: Iterable[tuple[float, float]]) -> TimeCurve:
-    """The curve through measured (bytes, seconds).
+    """Fit an increasing curve to measured (bytes, seconds) points.
 
-    What lies within a factor of two in bytes is one point; neighbours that fall are pooled until the times rise.
+    Sizes within a factor of two are merged into one point. Adjacent points are pooled until the times increase.
     """
     groups: dict[int, list[tuple[float, float]]] = {}
     for nbytes, seconds in points:
@@ -46,40 +46,40 @@ def fit_curve(points: Iterable[tuple[float, float]]) -> TimeCurve:
     pools: list[list[tuple[float, float]]] = []
     for key in sorted(groups):
         pools.append(groups[key])
-        while len(pools) > 1 and _center(pools[-2])[1] >= _center(pools[-1])[1]:
+        while len(pools) > 1 and _centroid(pools[-2])[1] >= _centroid(pools[-1])[1]:
             pools[-2:] = [pools[-2] + pools[-1]]
-    return TimeCurve(tuple((math.exp(x), math.exp(y)) for x, y in map(_center, pools)))
+    return TimeCurve(tuple((math.exp(x), math.exp(y)) for x, y in map(_centroid, pools)))
 
 
-def _center(pool: Sequence[tuple[float, float]]) -> tuple[float, float]:
+def _centroid(pool: Sequence[tuple[float, float]]) -> tuple[float, float]:
     xs, ys = zip(*pool, strict=True)
     return statistics.fmean(xs), statistics.fmean(ys)
 
 
-def fit_product(products: Sequence[Product]) -> ProductFit:
-    """The constants with the least mean square of relative errors."""
+def fit_matmul(matmuls: Sequence[MatmulTiming]) -> MatmulFit:
+    """Fit the matmul time model by minimizing the mean squared relative error."""
     halves = [0.0, 0.0, 0.0]
-    best = _line(products, halves)
+    best = _fit_line(matmuls, halves)
     for _ in range(_ROUNDS):
-        before = best[0]
-        for place in range(3):
-            for half in _HALVES:
-                tried = [*halves[:place], half, *halves[place + 1 :]]
-                found = _line(products, tried)
-                if found[0] < best[0]:
-                    best, halves = found, tried
-        if best[0] == before:
+        previous_error = best[0]
+        for dim in range(3):
+            for half in _HALF_RATE_SIZES:
+                candidate = [*halves[:dim], half, *halves[dim + 1 :]]
+                result = _fit_line(matmuls, candidate)
+                if result[0] < best[0]:
+                    best, halves = result, candidate
+        if best[0] == previous_error:
             break
     _, overhead, per_flop = best
-    return ProductFit(rate=1 / per_flop, halves=(halves[0], halves[1], halves[2]), overhead=overhead)
+    return MatmulFit(rate=1 / per_flop, halves=(halves[0], halves[1], halves[2]), overhead=overhead)
 
 
-def _line(products: Sequence[Product], halves: Sequence[float]) -> tuple[float, float, float]:
-    """(mean square of relative errors, overhead, seconds per operation) for given halves."""
+def _fit_line(matmuls: Sequence[MatmulTiming], halves: Sequence[float]) -> tuple[float, float, float]:
+    """Return (mean squared relative error, overhead, seconds per FLOP) for fixed h0, h1 and h2."""
     rows = []
-    for one in products:
-        slow = (1 + halves[0] / one.m) * (1 + halves[1] / one.n) * (1 + halves[2] / one.k)
-        rows.append((1 / one.seconds, 2 * one.m * one.n * one.k * one.count * slow / one.seconds))
+    for matmul in matmuls:
+        slowdown = (1 + halves[0] / matmul.m) * (1 + halves[1] / matmul.n) * (1 + halves[2] / matmul.k)
+        rows.append((1 / matmul.seconds, 2 * matmul.m * matmul.n * matmul.k * matmul.count * slowdown / matmul.seconds))
     # Least squares of overhead * u + per_flop * v = 1, both of them not negative.
     uu, uv, vv = (sum(a[i] * a[j] for a in rows) for i, j in ((0, 0), (0, 1), (1, 1)))
     u, v = sum(a[0] for a in rows), sum(a[1] for a in rows)
@@ -91,7 +91,7 @@ def _line(products: Sequence[Product], halves: Sequence[float]) -> tuple[float, 
     return error, overhead, per_flop
 
 
-def error_of(pairs: Iterable[tuple[float, float]]) -> Error:
-    """Of (predicted, measured) seconds."""
+def holdout_error(pairs: Iterable[tuple[float, float]]) -> HoldoutError:
+    """Return the count, mean and maximum of the relative errors of (predicted, measured) times."""
     errors = [abs(predicted / measured - 1) for predicted, measured in pairs]
     return (len(errors), statistics.fmean(errors), max(errors)) if errors else (0, 0.0, 0.0)

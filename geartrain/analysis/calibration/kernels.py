@@ -1,10 +1,10 @@
-"""A profile of a device: kernels of every class on grids of shapes, each alone, with a fifth of them held out.
+"""Profile a device by timing each kernel class on a grid of shapes, holding out one fifth.
 
-    products, convolutions     shapes drawn evenly in logarithms; the constants of a `ProductFit`
-    all other classes          bytes that double; a `TimeCurve` per class
+    matmuls, convolutions      log-uniform shapes; fits a `MatmulFit`
+    all other classes          doubling sizes; fits a `TimeCurve` per class
     overheads                  `calibration.overheads`
 
-Tensors lie where a step that moves 8 MiB in between would have left them (chosen).
+Input tensors have a cache reuse distance of 8 MiB (chosen).
 """
 
 from __future__ import annotations
@@ -24,96 +24,102 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.analysis.calibration.effort import Effort
-from geartrain.analysis.calibration.kernel_fits import Error, Product, error_of, fit_curve, fit_product
-from geartrain.analysis.calibration.op_timing import threads
-from geartrain.analysis.calibration.operations import Clock, time_call
+from geartrain.analysis.calibration.budget import MeasurementBudget
+from geartrain.analysis.calibration.kernel_fits import HoldoutError, MatmulTiming, fit_curve, fit_matmul, holdout_error
+from geartrain.analysis.calibration.op_benchmark import ClockFn, time_call
+from geartrain.analysis.calibration.op_timing import use_num_threads
 from geartrain.analysis.calibration.overheads import measure_overheads
-from geartrain.analysis.calibration.recording import Call, Shape, replaced
-from geartrain.perf.capture.op_cost import work_of
+from geartrain.analysis.calibration.recording import RecordedOp, RecordedTensor, map_instances
+from geartrain.perf.capture.op_cost import estimate_op_cost
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.curves import ProductFit, TimeCurve
+from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 from geartrain.perf.compute.kernel_class import KernelClass
-from geartrain.perf.compute.profile import Overheads, Profile
+from geartrain.perf.compute.profile import DeviceProfile, HostOverheads
 
-Stage = Callable[[str], AbstractContextManager[object]]
+StageReporter = Callable[[str], AbstractContextManager[object]]
 
 aten: Any = torch.ops.aten
-_DISTANCE = 8 << 20
-_SMALLEST, _LARGEST = 1 << 10, 1 << 26
-_ROW = 256  # elements of a row that is normalised or summed; chosen
-_PRODUCTS, _CONVOLUTIONS = 40, 15
-_MOST_FLOP = 1 << 31
+_REUSE_DISTANCE = 8 << 20
+_MIN_BYTES, _MAX_BYTES = 1 << 10, 1 << 26
+_ROW_NUMEL = 256  # elements of a row that is normalised or summed; chosen
+_NUM_MATMULS, _NUM_CONVOLUTIONS = 40, 15
+_MAX_FLOP = 1 << 31
 _KERNEL_SIZES = (1, 3, 5, 7)
 
 
 @dataclass(frozen=True)
-class Sample:
-    """A kernel of the grid: its class, what it costs, and for a product its extents (m, n, k, how many)."""
+class KernelSample:
+    """A kernel to benchmark: its class, its call and, for a matmul, its (m, n, k, batch count)."""
 
     kind: KernelClass
-    call: Call
-    fit: str = ""
+    call: RecordedOp
+    fit_key: str = ""
     extents: tuple[float, float, float, float] = (0.0, 0.0, 0.0, 0.0)
 
 
 def measure_profile(
-    device: torch.device, effort: Effort, *, name: str, threads: int = 1, stage: Stage, clock: Clock = time.perf_counter
-) -> Profile:
-    """Measure a device of this host.
+    device: torch.device,
+    effort: MeasurementBudget,
+    *,
+    name: str,
+    threads: int = 1,
+    stage: StageReporter,
+    clock: ClockFn = time.perf_counter,
+) -> DeviceProfile:
+    """Benchmark a local device and return its kernel profile.
 
     Args:
-        device: the CPU, or an accelerator.
-        effort: how much is measured.
-        name: of the profile.
-        threads: that an operation may use on a CPU.
-        stage: told what is being done.
-        clock: seconds; that of the thread's own CPU time where other programs run beside it.
+        device: CPU or accelerator to benchmark.
+        effort: Measurement budget.
+        name: Name of the profile.
+        threads: Number of intra-op threads on a CPU.
+        stage: Progress callback.
+        clock: Returns seconds. Pass the thread's CPU-time clock on a shared host.
     """
-    timer = _Timer(device, effort, threads, clock)
+    timer = _KernelTimer(device, effort, threads, clock)
     with stage("products and convolutions"):
-        fits, errors = _fits(timer.all(_products(effort)))
+        fits, errors = _fit_matmuls(timer.time_samples(_matmul_and_conv_samples(effort)))
     with stage("other kernels"):
-        curves, more = _curves(timer.all(_others(effort)))
+        curves, curve_errors = _fit_curves(timer.time_samples(_curve_samples(effort)))
     with stage("overheads of the host"):
         overheads = measure_overheads(num_threads=threads, device=device, clock=clock)
-    found = f"measured: {datetime.date.today().isoformat()}, torch {torch.__version__}, {threads} thread(s)"
-    return Profile(
+    origin = f"measured: {datetime.date.today().isoformat()}, torch {torch.__version__}, {threads} thread(s)"
+    return DeviceProfile(
         name=name,
         host=f"{platform.machine()}, {platform.system()}",
         date=datetime.date.today().isoformat(),
         num_threads=threads,
-        source=f"kernels of each class alone, torch {torch.__version__}, {threads} thread(s){timer.left_out}",
-        device=_device(device, fits, curves, overheads),
+        source=f"kernels of each class alone, torch {torch.__version__}, {threads} thread(s){timer.skipped_note}",
+        device=_build_device(device, fits, curves, overheads),
         queued=device.type != "cpu",
         curves=curves,
         fits=fits,
         overheads=overheads,
-        errors={**errors, **more},
-        origins={key: found for key in ("device", "curves", "fits", "overheads", "errors")},
+        errors={**errors, **curve_errors},
+        origins={key: origin for key in ("device", "curves", "fits", "overheads", "errors")},
     )
 
 
 @dataclass(frozen=True)
-class _Timer:
+class _KernelTimer:
     device: torch.device
-    effort: Effort
+    effort: MeasurementBudget
     num_threads: int
-    clock: Clock
+    clock: ClockFn
     failed: set[str] = field(default_factory=set)
 
     @property
-    def left_out(self) -> str:
-        """Which operations the device could not run at some of their shapes and types; empty if there were none."""
+    def skipped_note(self) -> str:
+        """A note listing the operations that failed for some shape or dtype; empty if none did."""
         return f"; could not be run: {', '.join(sorted(self.failed))}" if self.failed else ""
 
-    def all(self, samples: Sequence[Sample]) -> list[tuple[Sample, float]]:
-        """Each sample with its median seconds; those that the device cannot run are left out, see `left_out`."""
+    def time_samples(self, samples: Sequence[KernelSample]) -> list[tuple[KernelSample, float]]:
+        """Return each sample with its median seconds, skipping those that the device cannot run."""
         timed = []
-        with threads(self.num_threads), torch.no_grad():
+        with use_num_threads(self.num_threads), torch.no_grad():
             for sample in samples:
                 try:
-                    taken = time_call(
+                    times = time_call(
                         sample.call,
                         repeats=self.effort.repeats,
                         seconds=self.effort.seconds / 4,
@@ -121,51 +127,55 @@ class _Timer:
                         clock=self.clock,
                     )
                 except (RuntimeError, NotImplementedError):
-                    self.failed.add(sample.call.work.name)
+                    self.failed.add(sample.call.cost.name)
                     continue
-                timed.append((sample, statistics.median(taken)))
+                timed.append((sample, statistics.median(times)))
         return timed
 
 
-def _fits(timed: Sequence[tuple[Sample, float]]) -> tuple[dict[str, ProductFit], dict[KernelClass, Error]]:
-    fits: dict[str, ProductFit] = {}
-    held: dict[KernelClass, list[tuple[float, float]]] = {}
-    for key in dict.fromkeys(sample.fit for sample, _ in timed):
-        rows = [(sample, seconds) for sample, seconds in timed if sample.fit == key]
-        fits[key] = fit_product([_product(*row) for index, row in enumerate(rows) if index % 5 != 4])
-        for one in (_product(*row) for row in rows[4::5]):
-            held.setdefault(rows[0][0].kind, []).append(
-                (fits[key].seconds(one.m, one.n, one.k, one.count), one.seconds)
+def _fit_matmuls(
+    timed: Sequence[tuple[KernelSample, float]],
+) -> tuple[dict[str, MatmulFit], dict[KernelClass, HoldoutError]]:
+    fits: dict[str, MatmulFit] = {}
+    held_out: dict[KernelClass, list[tuple[float, float]]] = {}
+    for key in dict.fromkeys(sample.fit_key for sample, _ in timed):
+        rows = [(sample, seconds) for sample, seconds in timed if sample.fit_key == key]
+        fits[key] = fit_matmul([_to_matmul_timing(*row) for index, row in enumerate(rows) if index % 5 != 4])
+        for matmul in (_to_matmul_timing(*row) for row in rows[4::5]):
+            held_out.setdefault(rows[0][0].kind, []).append(
+                (fits[key].seconds(matmul.m, matmul.n, matmul.k, matmul.count), matmul.seconds)
             )
-    return fits, {kind: error_of(pairs) for kind, pairs in held.items()}
+    return fits, {kind: holdout_error(pairs) for kind, pairs in held_out.items()}
 
 
-def _product(sample: Sample, seconds: float) -> Product:
-    """A backward pass counts as one product, in proportion to its operations."""
+def _to_matmul_timing(sample: KernelSample, seconds: float) -> MatmulTiming:
+    """Convert a timing to that of one matmul, scaling a backward pass by its FLOP count."""
     m, n, k, count = sample.extents
-    return Product(m, n, k, count, seconds * 2 * m * n * k * count / sample.call.work.flop)
+    return MatmulTiming(m, n, k, count, seconds * 2 * m * n * k * count / sample.call.cost.flop)
 
 
-def _curves(timed: Sequence[tuple[Sample, float]]) -> tuple[dict[KernelClass, TimeCurve], dict[KernelClass, Error]]:
+def _fit_curves(
+    timed: Sequence[tuple[KernelSample, float]],
+) -> tuple[dict[KernelClass, TimeCurve], dict[KernelClass, HoldoutError]]:
     curves: dict[KernelClass, TimeCurve] = {}
-    errors: dict[KernelClass, Error] = {}
+    errors: dict[KernelClass, HoldoutError] = {}
     for kind in dict.fromkeys(sample.kind for sample, _ in timed):
-        rows = [(sample.call.work.nbytes, seconds) for sample, seconds in timed if sample.kind == kind]
+        rows = [(sample.call.cost.nbytes, seconds) for sample, seconds in timed if sample.kind == kind]
         curves[kind] = fit_curve(row for index, row in enumerate(rows) if index % 5 != 4)
-        errors[kind] = error_of((curves[kind].seconds(nbytes), seconds) for nbytes, seconds in rows[4::5])
+        errors[kind] = holdout_error((curves[kind].seconds(nbytes), seconds) for nbytes, seconds in rows[4::5])
     return curves, errors
 
 
-def _device(
-    device: torch.device, fits: dict[str, ProductFit], curves: dict[KernelClass, TimeCurve], overheads: Overheads
+def _build_device(
+    device: torch.device, fits: dict[str, MatmulFit], curves: dict[KernelClass, TimeCurve], overheads: HostOverheads
 ) -> Device:
-    """Its peaks: of large products, of the largest copy, and of what surrounds an operation."""
+    """Build a `Device` from the peak matmul rate, the largest copy and the per-operation overhead."""
     nbytes, seconds = curves["copy"].points[-1]
-    there = torch.cuda.get_device_properties(device) if device.type == "cuda" else None
+    properties = torch.cuda.get_device_properties(device) if device.type == "cuda" else None
     return Device(
-        name=there.name if there else "cpu",
+        name=properties.name if properties else "cpu",
         flops={key.partition("/")[2]: fit.rate for key, fit in fits.items() if key.startswith("product/")},
-        memory=there.total_memory if there else _host_memory(),
+        memory=properties.total_memory if properties else _host_memory(),
         memory_bandwidth=nbytes / seconds,
         launch_overhead=overheads.between + overheads.launch,
         source=f"kernels of each class alone, torch {torch.__version__}",
@@ -182,98 +192,111 @@ def _host_memory() -> int:
 # --- grids ---------------------------------------------------------------------------------------------------------
 
 
-def _sample(kind: KernelClass, func: Any, *args: Any, fit: str = "", extents: Sequence[float] = ()) -> Sample:
-    """A call of an operation on tensors that are given by shape only."""
+def _make_sample(
+    kind: KernelClass, func: Any, *args: Any, fit: str = "", extents: Sequence[float] = ()
+) -> KernelSample:
+    """Build a benchmark sample by calling `func` on meta tensors."""
     out = func(*args)
-    work = work_of(func, args, {}, out)
-    shapes = replaced(list(args), Tensor, lambda one: Shape(tuple(one.shape), one.stride(), one.dtype, _DISTANCE))
+    work = estimate_op_cost(func, args, {}, out)
+    shapes = map_instances(
+        list(args),
+        Tensor,
+        lambda tensor: RecordedTensor(tuple(tensor.shape), tensor.stride(), tensor.dtype, _REUSE_DISTANCE),
+    )
     m, n, k, count = extents or (0.0, 0.0, 0.0, 0.0)
-    return Sample(kind, Call(func, shapes, {}, work, _DISTANCE), fit, (m, n, k, count))
+    return KernelSample(kind, RecordedOp(func, shapes, {}, work, _REUSE_DISTANCE), fit, (m, n, k, count))
 
 
-def _meta(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
+def _meta_tensor(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
     return torch.empty(shape, dtype=dtype, device="meta")
 
 
-def _products(effort: Effort) -> list[Sample]:
-    draw = random.Random(0)
+def _matmul_and_conv_samples(effort: MeasurementBudget) -> list[KernelSample]:
+    rng = random.Random(0)
 
     def extent(low: int, high: int) -> int:
-        return round(low * math.exp(draw.random() * math.log(high / low)))
+        return round(low * math.exp(rng.random() * math.log(high / low)))
 
     samples = []
-    for index in range(_PRODUCTS // _share(effort)):
+    for index in range(_NUM_MATMULS // _subsample_factor(effort)):
         m, n, k = extent(8, 4096), extent(8, 4096), extent(8, 4096)
-        m = max(1, min(m, _MOST_FLOP // (2 * n * k)))
+        m = max(1, min(m, _MAX_FLOP // (2 * n * k)))
         if index % 4 == 3:
             m, n, k, count = extent(16, 256), extent(16, 256), extent(16, 128), extent(4, 64)
-            operands = (_meta(count, m, k), _meta(count, k, n))
+            operands = (_meta_tensor(count, m, k), _meta_tensor(count, k, n))
             samples.append(
-                _sample("product", aten.bmm.default, *operands, fit="product/fp32", extents=(m, n, k, count))
+                _make_sample("product", aten.bmm.default, *operands, fit="product/fp32", extents=(m, n, k, count))
             )
         else:
-            operands = (_meta(m, k), _meta(k, n))
-            samples.append(_sample("product", aten.mm.default, *operands, fit="product/fp32", extents=(m, n, k, 1)))
+            operands = (_meta_tensor(m, k), _meta_tensor(k, n))
+            samples.append(
+                _make_sample("product", aten.mm.default, *operands, fit="product/fp32", extents=(m, n, k, 1))
+            )
     for size in _KERNEL_SIZES:
-        for _ in range(_CONVOLUTIONS // _share(effort)):
-            samples += _convolution(size, extent)
+        for _ in range(_NUM_CONVOLUTIONS // _subsample_factor(effort)):
+            samples += _conv_samples(size, extent)
     return samples
 
 
-def _convolution(size: int, extent: Callable[[int, int], int]) -> Iterator[Sample]:
-    """A convolution, and its backward pass."""
-    images, inside, outside, wide = extent(1, 32), extent(4, 256), extent(8, 256), extent(7, 64)
-    images = max(1, min(images, _MOST_FLOP // (2 * inside * outside * wide * wide * size * size)))
-    given = (_meta(images, inside, wide, wide), _meta(outside, inside, size, size))
+def _conv_samples(size: int, extent: Callable[[int, int], int]) -> Iterator[KernelSample]:
+    """Yield forward and backward samples for a convolution of random shape."""
+    images, in_channels, out_channels, image_size = extent(1, 32), extent(4, 256), extent(8, 256), extent(7, 64)
+    images = max(1, min(images, _MAX_FLOP // (2 * in_channels * out_channels * image_size * image_size * size * size)))
+    operands = (
+        _meta_tensor(images, in_channels, image_size, image_size),
+        _meta_tensor(out_channels, in_channels, size, size),
+    )
     pads = [size // 2, size // 2]
-    more = ([1, 1], pads, [1, 1], False, [0, 0], 1)
-    extents = (images * wide * wide, outside, inside * size * size, 1)
+    conv_args = ([1, 1], pads, [1, 1], False, [0, 0], 1)
+    extents = (images * image_size * image_size, out_channels, in_channels * size * size, 1)
     func, fit = aten.convolution.default, f"{size}x{size}/fp32"
-    yield _sample("convolution", func, *given, None, *more, fit=f"convolution{fit}", extents=extents)
-    func, gradient = aten.convolution_backward.default, _meta(images, outside, wide, wide)
-    rest = (None, *more, [True, True, False])
-    yield _sample("convolution", func, gradient, *given, *rest, fit=f"convolution_backward{fit}", extents=extents)
+    yield _make_sample("convolution", func, *operands, None, *conv_args, fit=f"convolution{fit}", extents=extents)
+    func, gradient = aten.convolution_backward.default, _meta_tensor(images, out_channels, image_size, image_size)
+    rest = (None, *conv_args, [True, True, False])
+    yield _make_sample(
+        "convolution", func, gradient, *operands, *rest, fit=f"convolution_backward{fit}", extents=extents
+    )
 
 
-def _share(effort: Effort) -> int:
-    """By how much the grids are thinner than usual."""
+def _subsample_factor(effort: MeasurementBudget) -> int:
+    """Return the factor by which a small budget thins out the shape grids."""
     return 1 if effort.repeats >= 20 else 2
 
 
-def _others(effort: Effort) -> list[Sample]:
-    """All other classes, at bytes that double: large and small in turns, so that a held-out fifth has all sizes."""
-    samples: list[Sample] = []
-    size = _SMALLEST
-    while size <= min(_LARGEST, effort.largest):
-        samples += _of_size(size)
-        size *= 2 * _share(effort)
+def _curve_samples(effort: MeasurementBudget) -> list[KernelSample]:
+    """Return samples of the curve-fitted classes at doubling sizes; the held-out fifth spans all sizes."""
+    samples: list[KernelSample] = []
+    size = _MIN_BYTES
+    while size <= min(_MAX_BYTES, effort.max_message_bytes):
+        samples += _samples_of_size(size)
+        size *= 2 * _subsample_factor(effort)
     return samples
 
 
-def _of_size(size: int) -> Iterator[Sample]:
-    """One kernel of each operation, whose largest tensor has so many bytes."""
+def _samples_of_size(size: int) -> Iterator[KernelSample]:
+    """Yield one sample per operation, whose largest tensor has `size` bytes."""
     numel = size // 4
-    rows = max(1, numel // _ROW)
-    flat, table, scale = _meta(numel), _meta(rows, _ROW), _meta(_ROW)
-    yield _sample("elementwise", aten.relu.default, flat)
-    yield _sample("elementwise", aten.add.Tensor, flat, flat)
-    yield _sample("elementwise", aten.mul.Tensor, flat, flat)
-    yield _sample("elementwise", aten.threshold_backward.default, flat, flat, 0)
-    yield _sample("reduction", aten.sum.dim_IntList, table, [0], True)
-    yield _sample("reduction", aten.sum.dim_IntList, table, [1], True)
-    yield _sample("normalisation", aten.native_layer_norm.default, table, [_ROW], scale, scale, 1e-5)
-    yield _sample("normalisation", aten._softmax.default, table, -1, False)
-    yield _sample("normalisation", aten._log_softmax.default, table, 1, False)
-    yield _sample("copy", aten.clone.default, flat)
-    yield _sample("copy", aten.copy_.default, flat, flat)
-    yield _sample("concatenation", aten.cat.default, [flat, flat])
-    chosen = _meta(rows, dtype=torch.int64)
-    yield _sample("lookup", aten.embedding.default, table, chosen)
-    yield _sample("lookup", aten.index_select.default, table, 0, chosen)
-    yield _sample("scatter", aten.embedding_dense_backward.default, table, chosen, rows, -1, False)
-    yield _sample("update", aten.mul_.Tensor, flat, 0.9)
-    yield _sample("update", aten.add_.Tensor, flat, flat)
-    yield _sample("update", aten._foreach_addcdiv_.Scalar, [flat], [flat], [flat], -0.1)
-    length = max(8, min(256, numel // 64))
-    heads = _meta(max(1, numel // (64 * length)), 1, length, 64)
-    yield _sample("attention", aten._scaled_dot_product_flash_attention_for_cpu.default, heads, heads, heads)
+    rows = max(1, numel // _ROW_NUMEL)
+    flat, table, scale = _meta_tensor(numel), _meta_tensor(rows, _ROW_NUMEL), _meta_tensor(_ROW_NUMEL)
+    yield _make_sample("elementwise", aten.relu.default, flat)
+    yield _make_sample("elementwise", aten.add.Tensor, flat, flat)
+    yield _make_sample("elementwise", aten.mul.Tensor, flat, flat)
+    yield _make_sample("elementwise", aten.threshold_backward.default, flat, flat, 0)
+    yield _make_sample("reduction", aten.sum.dim_IntList, table, [0], True)
+    yield _make_sample("reduction", aten.sum.dim_IntList, table, [1], True)
+    yield _make_sample("normalisation", aten.native_layer_norm.default, table, [_ROW_NUMEL], scale, scale, 1e-5)
+    yield _make_sample("normalisation", aten._softmax.default, table, -1, False)
+    yield _make_sample("normalisation", aten._log_softmax.default, table, 1, False)
+    yield _make_sample("copy", aten.clone.default, flat)
+    yield _make_sample("copy", aten.copy_.default, flat, flat)
+    yield _make_sample("concatenation", aten.cat.default, [flat, flat])
+    indices = _meta_tensor(rows, dtype=torch.int64)
+    yield _make_sample("lookup", aten.embedding.default, table, indices)
+    yield _make_sample("lookup", aten.index_select.default, table, 0, indices)
+    yield _make_sample("scatter", aten.embedding_dense_backward.default, table, indices, rows, -1, False)
+    yield _make_sample("update", aten.mul_.Tensor, flat, 0.9)
+    yield _make_sample("update", aten.add_.Tensor, flat, flat)
+    yield _make_sample("update", aten._foreach_addcdiv_.Scalar, [flat], [flat], [flat], -0.1)
+    seq_len = max(8, min(256, numel // 64))
+    heads = _meta_tensor(max(1, numel // (64 * seq_len)), 1, seq_len, 64)
+    yield _make_sample("attention", aten._scaled_dot_product_flash_attention_for_cpu.default, heads, heads, heads)

@@ -1,16 +1,15 @@
-"""What a host needs between operations: a net of operations too small to compute anything, less the operations alone.
+"""Measure the host overhead between operations, using a model whose operations do almost no work.
 
-    overhead of a phase = (time of the phase - sum of its operations, each alone) / operations of the phase
+    overhead of a phase = (phase time - sum of its operations timed in isolation) / number of operations
 
-Both are measured in turns, of which the quickest count: the difference is small, and a host that is busy for a second
-changes it by more than itself.
+Both terms are measured in alternating trials and the fastest are kept: the difference is small, and one busy second on
+the host would swamp it.
 
-Phases are forward (Python and modules), backward (the engine of autograd) and update (the optimizer, one parameter
-after another or all at once). Between small operations the net has larger ones, whose bytes push code and tensors out
-of the inner caches, as a step does.
+The phases are forward (Python and modules), backward (the autograd engine) and update (the optimizer, per parameter or
+foreach). Larger operations are interleaved to evict code and tensors from the inner caches, as in a real step.
 
-Source: overheads T1 to T5 of Lin et al. (2024, arXiv 2404.12674); they take them from a trace of the workload itself,
-this from a net that nobody trains, so that it can be held against any workload.
+Source: overheads T1 to T5 of Lin et al. (2024, arXiv 2404.12674). They take them from a trace of the workload itself; a
+synthetic model is used here so that the result can be validated against any workload.
 """
 
 from __future__ import annotations
@@ -26,22 +25,28 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from geartrain.analysis.calibration.op_timing import threads
-from geartrain.analysis.calibration.operations import CPU, Clock, finish, measure_operations, quietest
-from geartrain.analysis.calibration.recording import Phase, Recorded, record_step
-from geartrain.engines.real.engine import Kind, RealEngine
+from geartrain.analysis.calibration.op_benchmark import (
+    CPU,
+    ClockFn,
+    measure_operations,
+    merge_fastest,
+    synchronize_device,
+)
+from geartrain.analysis.calibration.op_timing import use_num_threads
+from geartrain.analysis.calibration.recording import Phase, RecordedStep, record_step
+from geartrain.engines.real.engine import DeviceType, RealEngine
 from geartrain.models.tracing.meta_device import OptimizerFactory
 from geartrain.perf.cluster.load import local_cluster
-from geartrain.perf.compute.profile import Overheads
-from geartrain.perf.compute.table import Table
+from geartrain.perf.compute.profile import HostOverheads
+from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Batch, Batches, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
-_BLOCKS, _WIDTH, _SAMPLES, _WIDE = 10, 16, 4, 1 << 17  # chosen
-_STEPS, _TURNS = 40, 5
-_BACKWARD = (  # what a net of other operations has in its backward
+_BLOCKS, _HIDDEN_SIZE, _BATCH_SIZE, _EVICTION_NUMEL = 10, 16, 4, 1 << 17  # chosen
+_STEPS, _NUM_TRIALS = 40, 5
+_BACKWARD_OPS = (  # backward operations of other models
     "_embedding_bag_backward",
     "_log_softmax_backward_data",
     "_softmax_backward_data",
@@ -65,24 +70,24 @@ OPTIMIZERS: Mapping[str, OptimizerFactory] = {
 PHASES: tuple[Phase, ...] = ("forward", "backward", "update")
 
 
-class _Wide(nn.Module):
-    """Operations of half a megabyte, whose result comes to nothing."""
+class _CacheEvictor(nn.Module):
+    """Runs half-megabyte operations only to evict the inner CPU caches."""
 
     wide: Tensor
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("wide", torch.ones(_WIDE))
+        self.register_buffer("wide", torch.ones(_EVICTION_NUMEL))
 
     def forward(self, x: Tensor) -> Tensor:
         return x + (self.wide * x.mean()).mean()
 
 
-class _Same(Batches):
-    """The same samples again and again."""
+class _ConstantBatches(Batches):
+    """A data source that always returns the same batch."""
 
     def __init__(self, samples: int) -> None:
-        self._batch = Batch(torch.ones(samples, _WIDTH), torch.zeros(samples, dtype=torch.long), 1.0)
+        self._batch = Batch(torch.ones(samples, _HIDDEN_SIZE), torch.zeros(samples, dtype=torch.long), 1.0)
 
     def take(self, num_samples: int | None = None) -> Batch:
         return self._batch
@@ -95,12 +100,12 @@ class _Same(Batches):
 
 
 @dataclass(frozen=True)
-class SmallOperations(Task):
-    """A net of small operations of several kinds.
+class SmallOpsTask(Task):
+    """A synthetic task made of tiny operations of several kinds.
 
     Args:
-        optimizer_kind: of `OPTIMIZERS`.
-        blocks: how often its block of operations comes, after one linear map.
+        optimizer_kind: Key of `OPTIMIZERS`.
+        blocks: Number of repeated blocks after the first linear layer.
     """
 
     optimizer_kind: str = "sgd"
@@ -113,9 +118,15 @@ class SmallOperations(Task):
     def model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            block = (nn.Linear(_WIDTH, _WIDTH), nn.ReLU(), nn.LayerNorm(_WIDTH), nn.Tanh(), _Wide())
+            block = (
+                nn.Linear(_HIDDEN_SIZE, _HIDDEN_SIZE),
+                nn.ReLU(),
+                nn.LayerNorm(_HIDDEN_SIZE),
+                nn.Tanh(),
+                _CacheEvictor(),
+            )
             blocks = (copy.deepcopy(module) for _ in range(self.blocks) for module in block)
-            return nn.Sequential(nn.Linear(_WIDTH, _WIDTH), *blocks)
+            return nn.Sequential(nn.Linear(_HIDDEN_SIZE, _HIDDEN_SIZE), *blocks)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return OPTIMIZERS[self.optimizer_kind](params)
@@ -127,111 +138,115 @@ class SmallOperations(Task):
         return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return _Same(batch // num_workers)
+        return _ConstantBatches(batch // num_workers)
 
 
 def measure_overheads(
-    *, num_threads: int = 1, device: torch.device = CPU, clock: Clock = time.perf_counter
-) -> Overheads:
-    """The overheads of this host, by operation: those of backward and of the update have others than those of forward.
+    *, num_threads: int = 1, device: torch.device = CPU, clock: ClockFn = time.perf_counter
+) -> HostOverheads:
+    """Measure this host's per-operation overheads for forward, backward and the optimizer step.
 
-    `inside["step"]` is what a step of the training loop takes beside its phases, in Python.
+    `inside["step"]` is the Python time of the training loop outside these phases.
 
     Args:
-        num_threads: that an operation may use.
-        device: where operations run.
-        clock: seconds, as in `measure_operations`.
+        num_threads: Number of intra-op threads.
+        device: Device to run on.
+        clock: Returns seconds, as in `measure_operations`.
     """
-    # Few tensors for those that take all at a time: with many, what surrounds an operation is small beside it.
-    tasks = {kind: SmallOperations(optimizer_kind=kind, blocks=_BLOCKS if kind == "sgd" else 1) for kind in OPTIMIZERS}
+    # Foreach optimizers get few tensors: with many, the overhead is small next to the operation itself.
+    tasks = {kind: SmallOpsTask(optimizer_kind=kind, blocks=_BLOCKS if kind == "sgd" else 1) for kind in OPTIMIZERS}
     nets = {kind: _measure(task, num_threads, device, clock) for kind, task in tasks.items()}
-    plain = nets["sgd"]
-    each = {phase: plain.overhead(phase) for phase in PHASES}
+    sgd_timings = nets["sgd"]
+    by_phase = {phase: sgd_timings.overhead(phase) for phase in PHASES}
     update = {name: net.overhead("update") for name, net in nets.items()}
     by_op = {
-        call.work.name: update[name]
+        call.cost.name: update[name]
         for name, net in nets.items()
         for call in net.recorded.step
-        if call.phase == "update" and "_foreach" in call.work.name
+        if call.phase == "update" and "_foreach" in call.cost.name
     }
-    empty = SmallOperations(blocks=0)
-    with threads(num_threads):
-        phases = min(sum(_time_phases(empty, device, clock).values()) for _ in range(_TURNS))
-    beside = max(0.0, min(_loop_step(empty, device, clock) for _ in range(_TURNS)) - phases)
-    return _told(each, plain.recorded, by_op, beside)
+    empty = SmallOpsTask(blocks=0)
+    with use_num_threads(num_threads):
+        phases = min(sum(_time_phases(empty, device, clock).values()) for _ in range(_NUM_TRIALS))
+    loop_overhead = max(0.0, min(_time_trainer_step(empty, device, clock) for _ in range(_NUM_TRIALS)) - phases)
+    return _build_overheads(by_phase, sgd_timings.recorded, by_op, loop_overhead)
 
 
 @dataclass(frozen=True)
-class _Net:
-    """What was measured of one net: its operations alone, and the seconds of its phases."""
+class _ModelTimings:
+    """Isolated operation times and total phase times of one model, in seconds."""
 
-    recorded: Recorded
-    table: Table
-    whole: dict[Phase, float]
+    recorded: RecordedStep
+    table: TimingTable
+    phase_times: dict[Phase, float]
 
     def overhead(self, phase: Phase) -> float:
-        """Seconds for each operation of a phase beside the operation."""
-        mine = [call for call in self.recorded.step if call.phase == phase and call.work.key in self.table.entries]
-        alone = sum(self.table.entries[call.work.key].seconds for call in mine)
-        return max(0.0, (self.whole[phase] - alone) / len(mine))
+        """Return the host overhead per operation of `phase`, in seconds."""
+        calls = [call for call in self.recorded.step if call.phase == phase and call.cost.key in self.table.entries]
+        op_time = sum(self.table.entries[call.cost.key].seconds for call in calls)
+        return max(0.0, (self.phase_times[phase] - op_time) / len(calls))
 
 
-def _measure(task: SmallOperations, num_threads: int, device: torch.device, clock: Clock) -> _Net:
-    recorded = record_step(Training(strategy=parse("single"), task=task, steps=2, batch=_SAMPLES), 1)
+def _measure(task: SmallOpsTask, num_threads: int, device: torch.device, clock: ClockFn) -> _ModelTimings:
+    recorded = record_step(Trainer(strategy=parse("single"), task=task, steps=2, batch=_BATCH_SIZE), 1)
     tables, phases = [], []
-    for _ in range(_TURNS):
+    for _ in range(_NUM_TRIALS):
         tables.append(
             measure_operations(
                 [recorded], num_threads=num_threads, repeats=50, seconds=0.05, device=device, clock=clock
             )
         )
-        with threads(num_threads):
+        with use_num_threads(num_threads):
             phases.append(_time_phases(task, device, clock))
-    return _Net(recorded, quietest(tables), {phase: min(turn[phase] for turn in phases) for phase in PHASES})
+    return _ModelTimings(
+        recorded, merge_fastest(tables), {phase: min(trial[phase] for trial in phases) for phase in PHASES}
+    )
 
 
-def _told(each: Mapping[Phase, float], recorded: Recorded, by_op: Mapping[str, float], beside: float) -> Overheads:
-    """Overheads by operation, from overheads by phase: an operation belongs to the phase that it is in most often."""
+def _build_overheads(
+    by_phase: Mapping[Phase, float], recorded: RecordedStep, by_op: Mapping[str, float], loop_overhead: float
+) -> HostOverheads:
+    """Assign each operation the overhead of the phase in which it occurs most often."""
     counts: dict[str, dict[Phase, int]] = {}
     for call in recorded.step:
-        counts.setdefault(call.work.name, dict.fromkeys(PHASES, 0))[call.phase] += 1
-    for name in _BACKWARD:
+        counts.setdefault(call.cost.name, dict.fromkeys(PHASES, 0))[call.phase] += 1
+    for name in _BACKWARD_OPS:
         counts.setdefault(f"aten.{name}.default", {"forward": 0, "backward": 1, "update": 0})
-    phases = {op: max(seen, key=lambda phase: seen[phase]) for op, seen in counts.items()}
-    total = {"default": each["forward"], **{op: each[phase] for op, phase in phases.items()}, **by_op}
-    least = min(total.values())
-    before = {op: seconds - least for op, seconds in total.items()}
-    return Overheads(between=least, before=before, after={}, inside={"step": beside}, launch=0.0)
+    phases = {op: max(phase_counts, key=lambda phase: phase_counts[phase]) for op, phase_counts in counts.items()}
+    total = {"default": by_phase["forward"], **{op: by_phase[phase] for op, phase in phases.items()}, **by_op}
+    min_overhead = min(total.values())
+    before = {op: seconds - min_overhead for op, seconds in total.items()}
+    return HostOverheads(between=min_overhead, before=before, after={}, inside={"step": loop_overhead}, launch=0.0)
 
 
-def _time_phases(task: SmallOperations, device: torch.device, clock: Clock) -> dict[Phase, float]:
-    """Median seconds of each phase of the net's step."""
+def _time_phases(task: SmallOpsTask, device: torch.device, clock: ClockFn) -> dict[Phase, float]:
+    """Return the median seconds of forward, backward and update."""
     model = task.model(0).to(device)
     optimizer = task.optimizer(model.parameters())
-    given = task.batches(0, 1, _SAMPLES, 0).take()
-    batch = Batch(given.inputs.to(device), given.targets.to(device), 1.0)
+    cpu_batch = task.batches(0, 1, _BATCH_SIZE, 0).take()
+    batch = Batch(cpu_batch.inputs.to(device), cpu_batch.targets.to(device), 1.0)
     rows = []
     for _ in range(_STEPS):
         optimizer.zero_grad()
-        marks = [clock()]
+        timestamps = [clock()]
         loss = task.loss(model, batch)
-        finish(device)
-        marks.append(clock())
+        synchronize_device(device)
+        timestamps.append(clock())
         loss.backward()
-        finish(device)
-        marks.append(clock())
+        synchronize_device(device)
+        timestamps.append(clock())
         optimizer.step()
-        finish(device)
-        marks.append(clock())
-        rows.append([after - before for before, after in itertools.pairwise(marks)])
+        synchronize_device(device)
+        timestamps.append(clock())
+        rows.append([after - before for before, after in itertools.pairwise(timestamps)])
     medians = (statistics.median(column) for column in zip(*rows[_STEPS // 4 :], strict=True))
     return dict(zip(PHASES, medians, strict=True))
 
 
-def _loop_step(task: SmallOperations, device: torch.device, clock: Clock) -> float:
-    """Median seconds of a step as the training loop takes it, on the real engine."""
-    training = Training(strategy=parse("single"), task=task, steps=_STEPS, batch=_SAMPLES, evaluate=False)
-    kind: Kind = "cuda" if device.type == "cuda" else "cpu"
+def _time_trainer_step(task: SmallOpsTask, device: torch.device, clock: ClockFn) -> float:
+    """Return the median seconds per step of the full training loop on the real engine."""
+    training = Trainer(strategy=parse("single"), task=task, steps=_STEPS, batch=_BATCH_SIZE, evaluate=False)
+    kind: DeviceType = "cuda" if device.type == "cuda" else "cpu"
     record = RealEngine(device=kind).run(TimedSteps(training, clock), local_cluster(), workers=1)
     seconds: list[float] = record.results[0]
     return statistics.median(seconds[_STEPS // 4 :])
@@ -239,19 +254,19 @@ def _loop_step(task: SmallOperations, device: torch.device, clock: Clock) -> flo
 
 @dataclass(frozen=True)
 class TimedSteps:
-    """`main(ctx)`: a training; returns the seconds of each of its steps by some clock."""
+    """Per-rank program that trains and returns the seconds of each step, measured with `clock`."""
 
-    training: Training
-    clock: Clock
+    training: Trainer
+    clock: ClockFn
 
     def __call__(self, ctx: Context) -> list[float]:
-        marks: list[float] = []
+        timestamps: list[float] = []
         mark = ctx.mark_step
 
-        def noted(step: int, phase: Literal["begin", "end"], **values: Any) -> None:
-            marks.append(self.clock())
+        def timed_mark_step(step: int, phase: Literal["begin", "end"], **values: Any) -> None:
+            timestamps.append(self.clock())
             mark(step, phase, **values)
 
-        ctx.mark_step = noted  # type: ignore[method-assign]
+        ctx.mark_step = timed_mark_step  # type: ignore[method-assign]
         self.training(ctx)
-        return [end - begin for begin, end in zip(marks[::2], marks[1::2], strict=True)]
+        return [end - begin for begin, end in zip(timestamps[::2], timestamps[1::2], strict=True)]

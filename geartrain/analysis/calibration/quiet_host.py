@@ -1,12 +1,12 @@
-"""Waiting until strangers leave a host's cores alone.
+"""Wait until other tenants stop competing for this host's cores.
 
-A core of a virtual machine may be half of a real one: while somebody else's machine computes on the other half,
-everything takes up to twice as long, for seconds. Nothing in the machine says so but its own speed:
+A virtual core may be half of a physical one. While another tenant uses the other half, everything takes up to twice as
+long, for seconds at a time. Only the host's own speed reveals this:
 
-    heat     = seconds of a small product, on the slowest core / the least seconds on any core so far
-    still    = heat below 1.25
+    slowdown = time of a small matmul on the slowest core / best time on any core so far
+    quiet    = slowdown below 1.25
 
-A host that is always slow is still: its least seconds are slow, too.
+A host that is always slow counts as quiet, because its best time is slow too.
 """
 
 from __future__ import annotations
@@ -20,54 +20,54 @@ import torch.distributed as dist
 
 from geartrain.training.core.context import Context
 
-_ROWS, _TIMES = 384, 3  # of the product; chosen, as are the following
-_STILL = 1.25
-_PAUSE = 0.05  # seconds
+_ROWS, _REPEATS = 384, 3  # for the probe matmul; chosen, as are the following
+_MAX_SLOWDOWN = 1.25
+_POLL_INTERVAL = 0.05  # seconds
 
 
 class QuietHost:
-    """Knows how fast this host can be, and waits until it is. All ranks of a run call it together.
+    """Tracks this host's best speed and waits until it is reached. All ranks must call it together.
 
     Args:
-        ctx: of a rank, where there are several.
-        patience: seconds that all waits may take together.
+        ctx: This rank's context, if there are several ranks.
+        timeout: Total seconds allowed for all waits.
     """
 
-    def __init__(self, ctx: Context | None = None, patience: float = 20.0) -> None:
-        self._ctx, self._patience = ctx, patience
-        self._least = float("inf")
-        self._factor = torch.ones(_ROWS, _ROWS)
+    def __init__(self, ctx: Context | None = None, timeout: float = 20.0) -> None:
+        self._ctx, self._time_left = ctx, timeout
+        self._best_time = float("inf")
+        self._matrix = torch.ones(_ROWS, _ROWS)
         self.wait()
 
     def wait(self) -> None:
-        """Return when all cores are fast, or when there is no patience left."""
+        """Block until all cores run at full speed or the timeout is used up."""
         while True:
             begin = time.perf_counter()
-            slowest, fastest = self._cores()
-            self._least = min(self._least, fastest)
-            if slowest < _STILL * self._least or self._patience <= 0:
+            slowest, fastest = self._time_cores()
+            self._best_time = min(self._best_time, fastest)
+            if slowest < _MAX_SLOWDOWN * self._best_time or self._time_left <= 0:
                 return
-            time.sleep(_PAUSE)
-            self._patience -= time.perf_counter() - begin
+            time.sleep(_POLL_INTERVAL)
+            self._time_left -= time.perf_counter() - begin
 
-    def _cores(self) -> tuple[float, float]:
-        """Seconds of the product on the slowest and on the fastest core."""
+    def _time_cores(self) -> tuple[float, float]:
+        """Return the seconds of the probe matmul on the slowest and the fastest core."""
         ctx = self._ctx
         if ctx is None or ctx.num_workers == 1:
-            seconds = self._product()
+            seconds = self._time_matmul()
             return seconds, seconds
         # More ranks than cores would slow each other down.
-        seconds = self._product() if ctx.rank < (os.cpu_count() or 1) else 0.0
-        found = torch.tensor([seconds, -seconds or -float("inf"), -self._patience], device=ctx.device)
-        dist.all_reduce(found, dist.ReduceOp.MAX, group=ctx.workers)
-        slowest, fastest, patience = found.tolist()
-        self._patience = -patience  # the same for all, or some would wait for others that do not
+        seconds = self._time_matmul() if ctx.rank < (os.cpu_count() or 1) else 0.0
+        extremes = torch.tensor([seconds, -seconds or -float("inf"), -self._time_left], device=ctx.device)
+        dist.all_reduce(extremes, dist.ReduceOp.MAX, group=ctx.workers)
+        slowest, fastest, timeout = extremes.tolist()
+        self._time_left = -timeout  # all ranks must time out together, or some would hang
         return slowest, -fastest
 
-    def _product(self) -> float:
-        taken = []
-        for _ in range(_TIMES):
+    def _time_matmul(self) -> float:
+        durations = []
+        for _ in range(_REPEATS):
             begin = time.perf_counter()
-            torch.mm(self._factor, self._factor)
-            taken.append(time.perf_counter() - begin)
-        return statistics.median(taken)
+            torch.mm(self._matrix, self._matrix)
+            durations.append(time.perf_counter() - begin)
+        return statistics.median(durations)

@@ -1,14 +1,13 @@
-"""The operations of a training step: each with what it is given, and how long ago the step touched that.
+"""Record the operations of a training step, with their arguments and cache reuse distances.
 
-A step goes through its motions under the simulated engine, on shapes, or with numbers where those matter; no time is
-taken.
-What an operation takes depends on where its tensors lie, so each is noted with its distance:
+The step runs untimed on the simulated engine, on meta tensors unless values matter. An operation's time depends on
+whether its tensors are cached, so each is recorded with a reuse distance:
 
-    distance of a tensor    bytes that the step moved since it touched this tensor last
-    distance of a result    bytes that the step moved since it gave back memory of this size last
+    input     bytes moved since this tensor was last accessed
+    output    bytes moved since a block of this size was last freed
 
-Source: distances of reuse as in Mattson, Gecsei, Slutz and Traiger, "Evaluation techniques for storage hierarchies"
-(1970), recalled; counted here in bytes moved and not in distinct ones.
+Source: reuse distances as in Mattson, Gecsei, Slutz and Traiger, "Evaluation techniques for storage hierarchies"
+(1970), recalled; counted here in total bytes moved rather than distinct bytes.
 """
 
 from __future__ import annotations
@@ -24,41 +23,41 @@ from torch import Tensor
 
 from geartrain.common.torch_compat import DispatchMode, in_backward
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.capture.accounting import paused
-from geartrain.perf.capture.op_cost import FREE, OpCosts
+from geartrain.perf.capture.accounting import is_charging_paused
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.cluster.load import local_cluster
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.compute.compute import OpCost
 from geartrain.training.core.context import Context
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 Phase = Literal["forward", "backward", "update"]
 
-NEVER = math.inf
-"""The distance of what the step has not touched before."""
+NEVER_ACCESSED = math.inf
+"""Reuse distance of memory that has not been accessed before."""
 
-STEPS = 3
-"""That are gone through at least."""
+MIN_STEPS = 3
+"""Minimum number of steps to run for a recording."""
 
 
 @dataclass(frozen=True)
-class Shape:
-    """A tensor as an operation saw it.
+class RecordedTensor:
+    """Metadata of a tensor argument at the time of an operation.
 
     Attributes:
-        shape, stride, dtype: of it.
-        distance: bytes that the step moved since it touched it.
-        zeros: the share of its elements that is zero, where there were numbers; some functions take longer over them.
+        shape, stride, dtype: As in `torch.Tensor`.
+        reuse_distance: Bytes moved since the tensor was last accessed.
+        zero_fraction: Fraction of zero elements (0 for meta tensors). Some functions are slower on zeros.
     """
 
     shape: tuple[int, ...]
     stride: tuple[int, ...]
     dtype: torch.dtype
-    distance: float
-    zeros: float = 0.0
+    reuse_distance: float
+    zero_fraction: float = 0.0
 
     @property
     def nbytes(self) -> int:
-        """Of its elements, as they lie."""
+        """Bytes of storage that the tensor spans, given its strides."""
         if 0 in self.shape:
             return 0
         last = sum((size - 1) * stride for size, stride in zip(self.shape, self.stride, strict=True))
@@ -66,192 +65,198 @@ class Shape:
 
 
 @dataclass(frozen=True)
-class Call:
-    """One operation of a step, with `Shape`s where it has tensors.
+class RecordedOp:
+    """One recorded operation, with each tensor replaced by a `RecordedTensor`.
 
     Attributes:
-        func: the operation.
-        args, kwargs: what it was given.
-        work: what it costs; its key is what a table knows it by.
-        fresh: distance of its result.
-        phase: in which part of the step it ran; what comes after backward belongs to the update.
-        memory: what was taken and given back since the operation before, its own result last, in order:
-            (number of a block, its bytes), and (number, 0) when it is given back.
+        func, args, kwargs: The operator and its arguments.
+        cost: Its FLOPs and bytes, and its key in timing tables.
+        output_reuse_distance: Reuse distance of its output, in bytes.
+        phase: Phase of the step. Everything after backward belongs to the update.
+        memory_events: Allocations (block id, bytes) and frees (block id, 0) since the previous operation, in order,
+            ending with its own output.
     """
 
     func: Any
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
-    work: Work
-    fresh: float
+    cost: OpCost
+    output_reuse_distance: float
     phase: Phase = "forward"
-    memory: tuple[tuple[int, int], ...] = ()
+    memory_events: tuple[tuple[int, int], ...] = ()
 
 
-def replaced(value: Any, kind: type, by: Callable[[Any], Any]) -> Any:
-    """The arguments with every value of a kind replaced, through lists."""
+def map_instances(value: Any, kind: type, fn: Callable[[Any], Any]) -> Any:
+    """Apply `fn` to every instance of `kind` in nested lists, tuples and mappings."""
     if isinstance(value, kind):
-        return by(value)
+        return fn(value)
     if isinstance(value, list | tuple):
-        return [replaced(item, kind, by) for item in value]
+        return [map_instances(item, kind, fn) for item in value]
     if isinstance(value, Mapping):
-        return {key: replaced(item, kind, by) for key, item in value.items()}
+        return {key: map_instances(item, kind, fn) for key, item in value.items()}
     return value
 
 
-def tensors(value: Any) -> Iterator[Tensor]:
-    """All tensors among the arguments."""
+def iter_tensors(value: Any) -> Iterator[Tensor]:
+    """Yield all tensors in nested lists, tuples and mappings."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from tensors(item)
+            yield from iter_tensors(item)
     elif isinstance(value, Mapping):
-        yield from tensors(list(value.values()))
+        yield from iter_tensors(list(value.values()))
 
 
 @dataclass
-class _Memory:
-    """What a step has touched and given back; `moved` is the bytes so far."""
+class _ReuseTracker:
+    """Tracks memory accesses and frees to compute reuse distances in bytes."""
 
-    moved: float = 0.0
-    touched: dict[int, float] = field(default_factory=dict)
+    bytes_moved: float = 0.0
+    last_access: dict[int, float] = field(default_factory=dict)
     freed: dict[int, list[float]] = field(default_factory=dict)
     events: list[tuple[int, int]] = field(default_factory=list)
-    numbers: dict[int, int] = field(default_factory=dict)
-    blocks: int = 0
+    block_ids: dict[int, int] = field(default_factory=dict)
+    num_blocks: int = 0
 
     def distance(self, tensor: Tensor) -> float:
-        return self.moved - self.touched.get(_place(tensor), -NEVER)
+        return self.bytes_moved - self.last_access.get(_storage_id(tensor), -NEVER_ACCESSED)
 
-    def reused(self, nbytes: int) -> float:
-        """Takes the memory of that size that was given back last."""
-        there = self.freed.get(nbytes)
-        return self.moved - there.pop() if there else NEVER
+    def reuse_freed_block(self, nbytes: int) -> float:
+        """Take the most recently freed block of size `nbytes` and return its reuse distance."""
+        freed_at = self.freed.get(nbytes)
+        return self.bytes_moved - freed_at.pop() if freed_at else NEVER_ACCESSED
 
-    def meet(self, tensors: Sequence[Tensor]) -> None:
-        """Note those whose memory is new."""
+    def register_storages(self, tensors: Sequence[Tensor]) -> None:
+        """Record an allocation for each tensor whose storage is new."""
         for tensor in tensors:
-            place, storage = _place(tensor), tensor.untyped_storage()
-            if place not in self.numbers and storage.nbytes():
-                self.blocks += 1
-                self.numbers[place] = self.blocks
-                self.events.append((self.blocks, storage.nbytes()))
-                weakref.finalize(storage, self._give_back, place, storage.nbytes())
+            storage_id, storage = _storage_id(tensor), tensor.untyped_storage()
+            if storage_id not in self.block_ids and storage.nbytes():
+                self.num_blocks += 1
+                self.block_ids[storage_id] = self.num_blocks
+                self.events.append((self.num_blocks, storage.nbytes()))
+                weakref.finalize(storage, self._on_free, storage_id, storage.nbytes())
 
     def touch(self, tensors: Sequence[Tensor]) -> None:
         for tensor in tensors:
-            self.touched[_place(tensor)] = self.moved
+            self.last_access[_storage_id(tensor)] = self.bytes_moved
 
     def take_events(self) -> tuple[tuple[int, int], ...]:
         events, self.events = tuple(self.events), []
         return events
 
-    def _give_back(self, place: int, nbytes: int) -> None:
-        self.touched.pop(place, None)
-        self.events.append((self.numbers.pop(place), 0))
-        self.freed.setdefault(nbytes, []).append(self.moved)
+    def _on_free(self, storage_id: int, nbytes: int) -> None:
+        self.last_access.pop(storage_id, None)
+        self.events.append((self.block_ids.pop(storage_id), 0))
+        self.freed.setdefault(nbytes, []).append(self.bytes_moved)
 
 
-def _place(tensor: Tensor) -> int:
+def _storage_id(tensor: Tensor) -> int:
     return int(tensor.untyped_storage()._cdata)
 
 
-class _Recorder(DispatchMode):
-    """Notes every operation."""
+class _OpRecorder(DispatchMode):
+    """Dispatch mode that records every operation."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.calls: list[Call] = []
-        self._costs, self._memory = OpCosts(), _Memory()
+        self.calls: list[RecordedOp] = []
+        self._costs, self._memory = OpCostCache(), _ReuseTracker()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        shapes = replaced((args, kwargs), Tensor, self._shape)
+        shapes = map_instances((args, kwargs), Tensor, self._describe_tensor)
         out = func(*args, **kwargs)
-        inside = list(tensors((args, kwargs)))
-        outside = [one for one in tensors(out) if not any(one is other for other in inside)]
-        if all(one.layout is torch.strided for one in (*inside, *outside)):
-            self._memory.meet(inside)
-            work = self._costs(func, args, kwargs, out)
-            if work is FREE or paused():
-                self._memory.meet(outside)
+        inputs = list(iter_tensors((args, kwargs)))
+        outputs = [tensor for tensor in iter_tensors(out) if not any(tensor is other for other in inputs)]
+        if all(tensor.layout is torch.strided for tensor in (*inputs, *outputs)):
+            self._memory.register_storages(inputs)
+            cost = self._costs(func, args, kwargs, out)
+            if cost is ZERO_COST or is_charging_paused():
+                self._memory.register_storages(outputs)
             else:
-                self._note(Call(func, shapes[0], shapes[1], work, 0.0), inside, outside)
+                self._record(RecordedOp(func, shapes[0], shapes[1], cost, 0.0), inputs, outputs)
         return out
 
-    def _note(self, call: Call, inside: list[Tensor], outside: list[Tensor]) -> None:
+    def _record(self, call: RecordedOp, inputs: list[Tensor], outputs: list[Tensor]) -> None:
         memory = self._memory
-        fresh = max((memory.reused(one.untyped_storage().nbytes()) for one in outside), default=0.0)
-        memory.meet(outside)
+        output_distance = max(
+            (memory.reuse_freed_block(tensor.untyped_storage().nbytes()) for tensor in outputs), default=0.0
+        )
+        memory.register_storages(outputs)
         phase: Phase = "backward" if in_backward() else "forward"
-        self.calls.append(replace(call, fresh=fresh, phase=phase, memory=memory.take_events()))
-        memory.touch([*inside, *outside])  # as if at its begin: what it moves itself comes between, too
-        memory.moved += call.work.nbytes
+        self.calls.append(
+            replace(call, output_reuse_distance=output_distance, phase=phase, memory_events=memory.take_events())
+        )
+        memory.touch([*inputs, *outputs])  # first, so that this operation's own bytes count too
+        memory.bytes_moved += call.cost.nbytes
 
-    def _shape(self, tensor: Tensor) -> Any:
+    def _describe_tensor(self, tensor: Tensor) -> Any:
         if tensor.layout is not torch.strided:
             return tensor
         distance, zeros = self._memory.distance(tensor), 0.0
         if tensor.device.type != "meta" and tensor.is_floating_point() and tensor.numel():
             zeros = 1.0 - int(tensor.count_nonzero()) / tensor.numel()
-        return Shape(tuple(tensor.shape), tensor.stride(), tensor.dtype, distance, zeros)
+        return RecordedTensor(tuple(tensor.shape), tensor.stride(), tensor.dtype, distance, zeros)
 
 
 @dataclass(frozen=True)
-class Recorded:
-    """The operations of a run's worker 0.
+class RecordedStep:
+    """The operations recorded on rank 0.
 
     Attributes:
-        before: of everything up to the last step: the model is made, the first steps are taken.
-        step: of the last step.
+        before: Operations before the last step: model construction and the earlier steps.
+        step: Operations of the last step.
     """
 
-    before: list[Call]
-    step: list[Call]
+    before: list[RecordedOp]
+    step: list[RecordedOp]
 
 
 @dataclass(frozen=True)
-class _Recording:
-    """`main(ctx)` of the recorded run."""
+class _RecordingProgram:
+    """Per-rank program that trains and records the operations of rank 0."""
 
-    training: Training
+    training: Trainer
 
-    def __call__(self, ctx: Context) -> Recorded | None:
+    def __call__(self, ctx: Context) -> RecordedStep | None:
         if ctx.rank != 0:
             self.training(ctx)
             return None
-        recorder, begin, mark = _Recorder(), 0, ctx.mark_step
+        recorder, begin, mark = _OpRecorder(), 0, ctx.mark_step
 
-        def noted(step: int, phase: Literal["begin", "end"], **values: Any) -> None:
+        def recording_mark_step(step: int, phase: Literal["begin", "end"], **values: Any) -> None:
             nonlocal begin
             begin = len(recorder.calls) if phase == "begin" else begin
             mark(step, phase, **values)
 
-        ctx.mark_step = noted  # type: ignore[method-assign]
+        ctx.mark_step = recording_mark_step  # type: ignore[method-assign]
         with recorder:
             self.training(ctx)
-        return Recorded(recorder.calls[:begin], _with_update(recorder.calls[begin:]))
+        return RecordedStep(recorder.calls[:begin], _label_update_phase(recorder.calls[begin:]))
 
 
-def _with_update(calls: list[Call]) -> list[Call]:
+def _label_update_phase(calls: list[RecordedOp]) -> list[RecordedOp]:
     last = max((index for index, call in enumerate(calls) if call.phase == "backward"), default=len(calls))
     return calls[: last + 1] + [replace(call, phase="update") for call in calls[last + 1 :]]
 
 
-def record_step(training: Training, workers: int, *, numbers: bool = False, steps: int = STEPS) -> Recorded:
-    """The operations of one step of worker 0, in order, as any engine has it run them.
+def record_step(training: Trainer, workers: int, *, real_tensors: bool = False, steps: int = MIN_STEPS) -> RecordedStep:
+    """Record the operations that rank 0 runs in one training step, in order.
 
     Args:
-        training: what is trained and how; its own number of steps does not matter.
-        workers: how many train.
-        numbers: compute, which tells how many zeros there are; else only shapes are known.
-        steps: how many are gone through, of which the last is recorded; at least 3, as the first makes what the
-            optimizer keeps and the second has no distances to it.
+        training: Training to run; its step count is ignored.
+        workers: Number of workers.
+        real_tensors: Use real instead of meta tensors, so that the fraction of zeros is recorded.
+        steps: Steps to run; the last is recorded. At least 3 are run, because the first creates the optimizer state and
+            the second has no reuse distances for it.
 
-    Raises StrategyError where shapes do not say what a strategy does.
+    Raises:
+        StrategyError: If the strategy cannot run on meta tensors.
     """
-    few = replace(training, steps=max(STEPS, steps), evaluate=False, checkpoints=None, targets=None)
-    run = SimulatedEngine().run(_Recording(few), local_cluster(), workers=workers, meta=not numbers)
-    recorded: Recorded = run.results[0]
+    short_training = replace(training, steps=max(MIN_STEPS, steps), evaluate=False, checkpoints=None, targets=None)
+    run = SimulatedEngine().run(
+        _RecordingProgram(short_training), local_cluster(), workers=workers, meta=not real_tensors
+    )
+    recorded: RecordedStep = run.results[0]
     return recorded

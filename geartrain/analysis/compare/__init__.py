@@ -1,1 +1,1 @@
-"""Comparing strategies: a grid of runs on one engine, a table, a list for JSON, and who wins and why in words."""
+"""Compare strategies: run a grid on one engine and report a table, JSON and a written verdict."""

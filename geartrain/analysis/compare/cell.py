@@ -1,4 +1,4 @@
-"""One cell of a grid: run it, divide its time, put the closed form beside it, write its files."""
+"""Run one cell of a comparison grid, break down its step time and write its results."""
 
 from __future__ import annotations
 
@@ -8,21 +8,26 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.compare.faults import FAULT_KEYS, Faults, faults_of, without_events
+from geartrain.analysis.compare.faults import FAULT_KEYS, FaultImpact, measure_fault_impact, without_events
 from geartrain.analysis.compare.grid import BASELINE_STEPS, Cell, Grid
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError, TaskError
-from geartrain.common.usercode.stack_frames import users_code
+from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.perf.compute.compute import ROOFLINE
-from geartrain.perf.compute.contention import contention
+from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.step_cost import Cost
-from geartrain.perf.trace.files import RUN, RunFolder, read_sealed
+from geartrain.perf.trace.breakdown import RunBreakdown, break_down_run
+from geartrain.perf.trace.files import RUN_FILE, RunFolder, read_checksummed_json
 from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.means import MeanStep, busiest, mean_step
-from geartrain.perf.trace.split import Split, split
-from geartrain.training.checkpoint.manager import Checkpoints, last_sound, read_info, whole_record
-from geartrain.training.trainer import Training
+from geartrain.perf.trace.means import MeanStep, busiest_rank_bytes, mean_step
+from geartrain.training.checkpoint.manager import (
+    CheckpointConfig,
+    find_last_valid_checkpoint,
+    merge_earlier_logs,
+    read_checkpoint_metadata,
+)
+from geartrain.training.trainer import Trainer
 
-KEYS = (
+RESULT_KEYS = (
     "strategy",
     "engine",
     "cluster",
@@ -48,29 +53,29 @@ KEYS = (
 )
 """Keys of one object of `--json`, in order."""
 
-CHECKPOINTS = "checkpoints"
-"""Folder of a run's checkpoints, below its own."""
+CHECKPOINT_DIR = "checkpoints"
+"""Name of the checkpoint subfolder of a run."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Result:
-    """What came of a cell. SI units; None where it does not apply or was not reached.
+class CellResult:
+    """The result of one run in a comparison. Values are in SI units, or None if unavailable.
 
     Attributes:
-        steps: steps that all workers finished.
-        lost: worker -> how it ended, of workers that the others went on without.
-        final_loss: of the global batch of the last of them.
-        metric: the task's main quality on held-out data; `metrics` has all by name.
-        time_to_target: seconds from the begin of training until the targets were reached.
-        evaluations: [step, metrics] of each evaluation on the way.
-        faults: what the cluster's planned events or the restarts of a real run have cost; None where there are none.
-        closed_form: the strategy's own account of a step, its computing by a roofline.
-        closed_form_time: seconds of a step by that account; where computing is not priced so, with this run's own.
-        busiest: bytes per step sent by the rank, services included, that sends most.
-        error: why the cell failed or was cut short.
-        interrupted: the user stopped it.
-        read: it was complete already, and its files were read.
-        notes: what else a reader must know, like a damaged checkpoint that was passed over.
+        steps: Steps that all workers finished.
+        lost: Exit reason by rank, for workers that training continued without.
+        final_loss: Global-batch loss of the last finished step.
+        metric: The task's main held-out metric; `metrics` has all of them by name.
+        time_to_target: Seconds from the start of training until the targets were reached.
+        evaluations: (step, metrics) of each intermediate evaluation.
+        faults: Cost of injected faults or real restarts; None if there were none.
+        analytical_cost: The strategy's analytical step cost, with roofline compute times.
+        analytical_step_time: Step time by that model. Uses this run's compute time if the run did not use the roofline.
+        max_bytes_sent: Bytes sent per step by the busiest rank, including service ranks.
+        error: Reason why the run failed or ended early.
+        interrupted: Whether the user stopped the run.
+        from_cache: Whether the result was read from the files of a completed run.
+        notes: Warnings, for example about a skipped corrupt checkpoint.
     """
 
     cell: Cell
@@ -82,14 +87,14 @@ class Result:
     metrics: dict[str, float]
     time_to_target: float | None = None
     evaluations: Sequence[tuple[int, dict[str, float]]] = ()
-    faults: Faults | None = None
-    closed_form: Cost | None = None
-    closed_form_time: float | None = None
-    busiest: float = 0.0
+    faults: FaultImpact | None = None
+    analytical_cost: Cost | None = None
+    analytical_step_time: float | None = None
+    max_bytes_sent: float = 0.0
     out: str | None = None
     error: str | None = None
     interrupted: bool = False
-    read: bool = False
+    from_cache: bool = False
     notes: tuple[str, ...] = ()
 
     @property
@@ -98,25 +103,25 @@ class Result:
 
     @property
     def residual_memory(self) -> int | None:
-        """Bytes that a worker keeps of what error feedback left out; None without a closed form, which knows them."""
-        return self.closed_form.memory.get("residual", 0) if self.closed_form else None
+        """Bytes of error-feedback residuals per worker; None without an analytical model."""
+        return self.analytical_cost.memory.get("residual", 0) if self.analytical_cost else None
 
     def as_json(self) -> dict[str, Any]:
-        """The object of `--json`: the keys of KEYS."""
+        """Return the object that `--json` prints, with the keys in `RESULT_KEYS`."""
         mean = self.mean
-        values: dict[str, Any] = dict.fromkeys(KEYS)
+        values: dict[str, Any] = dict.fromkeys(RESULT_KEYS)
         values.update(
             strategy=str(self.cell.strategy),
             engine=self.engine,
             cluster=self.cell.cluster.name,
             ranks=self.cell.ranks,
             steps=self.steps,
-            lost={str(worker): how for worker, how in self.lost.items()},
+            lost={str(worker): reason for worker, reason in self.lost.items()},
             residual_memory=self.residual_memory,
             final_loss=self.final_loss,
             metric=self.metric,
             time_to_target=self.time_to_target,
-            analytical_step_time=self.closed_form_time,
+            analytical_step_time=self.analytical_step_time,
             out=self.out,
             **(self.faults.as_json if self.faults else {}),
         )
@@ -135,7 +140,7 @@ class Result:
         return values
 
     def summary(self) -> dict[str, Any]:
-        """All that `geartrain.analysis.compare.finished` needs to know the result again."""
+        """Return all values that `read_result` needs to reconstruct this result."""
         mean = self.mean
         return {
             **self.as_json(),
@@ -144,119 +149,121 @@ class Result:
             "error": self.error,
             "stopped_by_user": self.interrupted,
             "counted_steps": mean.steps if mean else 0,
-            "busiest_rank_sends": self.busiest,
+            "busiest_rank_sends": self.max_bytes_sent,
             "notes": self.notes,
         }
 
 
-def run_cell(grid: Grid, cell: Cell) -> Result:
-    """Run one cell. What goes wrong while it runs is told in the result, with whatever was measured until then.
+def run_cell(grid: Grid, cell: Cell) -> CellResult:
+    """Run one grid cell. Errors are reported in the result, along with any partial measurements.
 
-    Of a grid that goes on, a run that has a checkpoint goes on from there.
+    If `grid.resume` is set and the run has a checkpoint, it resumes from there.
     """
-    folder, again, unwritten = _begin(grid, cell)
+    folder, rerun_notes, write_error = _prepare_folder(grid, cell)
     try:
-        with users_code():
-            form = closed_form(grid, cell)
+        with report_user_errors():
+            cost = analytical_cost(grid, cell)
     except GeartrainError as problem:
-        return Result(cell=cell, engine=grid.engine_name, metrics={}, error=str(problem))
+        return CellResult(cell=cell, engine=grid.engine_name, metrics={}, error=str(problem))
     try:
-        with users_code():
-            ran = _run(grid, cell, folder)
+        with report_user_errors():
+            attempt = _run(grid, cell, folder)
     except GeartrainError as problem:
-        ran = _Ran(None, str(problem))
-    parts = split(ran.record) if ran.record else Split(())
-    result = _result(grid, cell, replace(ran, notes=again + ran.notes), parts, form)
-    if cell.cluster.events and ran.record is not None and not result.interrupted:
-        result = _beside_undisturbed(grid, cell, ran.record, result)
-    elif ran.record and ran.record.restarts:
-        result = replace(result, faults=faults_of(ran.record, None, _told))
-    if folder and ran.record:
+        attempt = _RunAttempt(None, str(problem))
+    breakdown = break_down_run(attempt.record) if attempt.record else RunBreakdown(())
+    result = _build_result(grid, cell, replace(attempt, notes=rerun_notes + attempt.notes), breakdown, cost)
+    if cell.cluster.events and attempt.record is not None and not result.interrupted:
+        result = _add_fault_free_baseline(grid, cell, attempt.record, result)
+    elif attempt.record and attempt.record.restarts:
+        result = replace(result, faults=measure_fault_impact(attempt.record, None, _worker_result))
+    if folder and attempt.record:
         try:
             folder.write(
-                ran.record,
-                parts,
+                attempt.record,
+                breakdown,
                 config=grid.config(cell),
                 summary=replace(result, out=str(folder.path)).summary(),
-                cost=asdict(form) if form else None,
+                cost=asdict(cost) if cost else None,
             )
             return replace(result, out=str(folder.path))
         except OutputError as problem:
-            unwritten = str(problem)
-    # What was computed is told, wherever it could not be written.
-    return replace(result, error="\n".join(filter(None, (result.error, unwritten))) or None)
+            write_error = str(problem)
+    # Return the result even if it could not be written.
+    return replace(result, error="\n".join(filter(None, (result.error, write_error))) or None)
 
 
-def _begin(grid: Grid, cell: Cell) -> tuple[RunFolder | None, tuple[str, ...], str | None]:
-    """The cell's folder, why a run that had ended runs again, and what keeps files from being written, if anything."""
+def _prepare_folder(grid: Grid, cell: Cell) -> tuple[RunFolder | None, tuple[str, ...], str | None]:
+    """Prepare the cell's folder; return (folder, reasons for rerunning, write error or None)."""
     if grid.out is None:
         return None, (), None
     try:
         folder = RunFolder(grid.out / cell.folder)
-        again = _why_again(folder) if grid.resume else ()
+        rerun_notes = _rerun_notes(folder) if grid.resume else ()
         folder.begin()
     except (TaskError, OutputError) as problem:
         return None, (), str(problem)
-    return folder, again, None
+    return folder, rerun_notes, None
 
 
-def _beside_undisturbed(grid: Grid, cell: Cell, record: RunRecord, result: Result) -> Result:
-    """The result with that of the same run without planned events beside it."""
-    calm = without_events(cell.cluster)
+def _add_fault_free_baseline(grid: Grid, cell: Cell, record: RunRecord, result: CellResult) -> CellResult:
+    """Repeat the run without injected faults and add the comparison to `result`."""
+    healthy_cluster = without_events(cell.cluster)
     try:
-        main = _training(grid, cell, None)
-        engine = grid.engine(calm)
-        other = engine.run(main, calm, workers=cell.ranks, services=cell.services, seed=grid.seed, meta=grid.meta)
+        main = _build_training(grid, cell, None)
+        engine = grid.engine(healthy_cluster)
+        baseline = engine.run(
+            main, healthy_cluster, workers=cell.ranks, services=cell.services, seed=grid.seed, meta=grid.meta
+        )
     except GeartrainError:
-        return replace(result, faults=faults_of(record, None, _told))
-    if other.interrupted:
-        return replace(result, error=other.interrupted, interrupted=True)
-    return replace(result, faults=faults_of(record, other, _told))
+        return replace(result, faults=measure_fault_impact(record, None, _worker_result))
+    if baseline.interrupted:
+        return replace(result, error=baseline.interrupted, interrupted=True)
+    return replace(result, faults=measure_fault_impact(record, baseline, _worker_result))
 
 
-def whole_batch_compute(grid: Grid, cell: Cell) -> float | None:
-    """Seconds that one worker of the cluster computes for the whole batch, run on the same engine; None if it fails."""
+def single_worker_compute_time(grid: Grid, cell: Cell) -> float | None:
+    """Return the seconds one worker takes to compute the global batch, or None if that run fails."""
     if grid.single is None:
         return None
-    main = Training(
+    main = Trainer(
         strategy=grid.single,
         task=grid.task,
         steps=min(grid.steps, BASELINE_STEPS),
-        batch=grid.batch_of(cell.ranks),
+        batch=grid.global_batch_size(cell.ranks),
         seed=grid.seed,
         evaluate=False,
     )
     try:
         cluster = without_events(cell.cluster)
-        with users_code():
+        with report_user_errors():
             record = grid.engine(cluster).run(main, cluster, workers=1, seed=grid.seed, meta=grid.meta)
     except GeartrainError:
         return None
     if record.interrupted:
         raise KeyboardInterrupt
-    mean = mean_step(split(record))
+    mean = mean_step(break_down_run(record))
     return mean.compute if mean else None
 
 
-def _why_again(folder: RunFolder) -> tuple[str, ...]:
-    """A note where a run had come to its end, but its record was changed since."""
-    if (folder.path / RUN).exists():
+def _rerun_notes(folder: RunFolder) -> tuple[str, ...]:
+    """Return a note if a completed run must be repeated because its record was modified."""
+    if (folder.path / RUN_FILE).exists():
         try:
-            read_sealed(folder.path / RUN, "record of a run")
+            read_checksummed_json(folder.path / RUN_FILE, "record of a run")
         except ConfigurationError as problem:
             return (f"{problem}; it runs again",)
     return ()
 
 
 @dataclass(frozen=True)
-class _Ran:
-    """What came of running a cell.
+class _RunAttempt:
+    """The raw outcome of running a grid cell.
 
     Attributes:
-        record: as much of it as there is.
-        error: what went wrong, or who stopped it.
-        interrupted: it was the user.
-        notes: as in `Result`.
+        record: The run record, possibly partial.
+        error: Reason why the run failed or was stopped.
+        interrupted: Whether the user stopped it.
+        notes: As in `CellResult`.
     """
 
     record: RunRecord | None
@@ -265,10 +272,10 @@ class _Ran:
     notes: tuple[str, ...] = ()
 
 
-def _run(grid: Grid, cell: Cell, folder: RunFolder | None) -> _Ran:
-    checkpoints, notes = _checkpoints(grid, cell, folder)
-    saved = read_info(checkpoints.resume) if checkpoints and checkpoints.resume else None
-    main = _training(grid, cell, checkpoints)
+def _run(grid: Grid, cell: Cell, folder: RunFolder | None) -> _RunAttempt:
+    checkpoints, notes = _checkpoint_config(grid, cell, folder)
+    saved = read_checkpoint_metadata(checkpoints.resume) if checkpoints and checkpoints.resume else None
+    main = _build_training(grid, cell, checkpoints)
     record: RunRecord | None
     try:
         engine = grid.engine(cell.cluster)
@@ -280,102 +287,106 @@ def _run(grid: Grid, cell: Cell, folder: RunFolder | None) -> _Ran:
         record = problem.record if isinstance(problem.record, RunRecord) else None
         error, interrupted = str(problem), False
     if record:
-        record, missing = whole_record(record, saved)
+        record, missing = merge_earlier_logs(record, saved)
         notes += missing
-        notes += () if cell.cluster.events else tuple(map(str, record.restarts))  # planned ones are in the report
-    return _Ran(record, error, interrupted, notes)
+        notes += () if cell.cluster.events else tuple(map(str, record.restarts))  # the report lists injected ones
+    return _RunAttempt(record, error, interrupted, notes)
 
 
-def _training(grid: Grid, cell: Cell, checkpoints: Checkpoints | None) -> Training:
-    place = grid.place(cell)
-    return Training(
-        strategy=cell.strategy.planned(grid.workload, place, grid.batch_of(cell.ranks)),
+def _build_training(grid: Grid, cell: Cell, checkpoints: CheckpointConfig | None) -> Trainer:
+    placement = grid.placement(cell)
+    return Trainer(
+        strategy=cell.strategy.resolve_options(grid.workload, placement, grid.global_batch_size(cell.ranks)),
         task=grid.task,
         steps=grid.steps,
-        batch=grid.batch_of(cell.ranks),
+        batch=grid.global_batch_size(cell.ranks),
         seed=grid.seed,
         checkpoints=checkpoints,
         targets=grid.targets,
-        speeds=place.speeds,
+        speeds=placement.speeds,
     )
 
 
-def _checkpoints(grid: Grid, cell: Cell, folder: RunFolder | None) -> tuple[Checkpoints | None, tuple[str, ...]]:
-    """Where the cell saves and goes on from; and what is wrong with checkpoints that it passes over."""
+def _checkpoint_config(
+    grid: Grid, cell: Cell, folder: RunFolder | None
+) -> tuple[CheckpointConfig | None, tuple[str, ...]]:
+    """Return the cell's checkpoint configuration, and notes about skipped invalid checkpoints."""
     if folder is None or not grid.checkpoint_every:
         return None, ()
-    path = folder.path / CHECKPOINTS
-    resume, problems = _last(grid, cell, path) if grid.resume else (None, ())
-    instead = f"it resumes from {resume.name}" if resume else "it restarts, as there is none before"
-    notes = tuple(f"{problem}; {instead}" for problem in problems)
-    return Checkpoints(folder=path, every=grid.checkpoint_every, resume=resume), notes
+    path = folder.path / CHECKPOINT_DIR
+    resume, problems = _find_resume_checkpoint(grid, cell, path) if grid.resume else (None, ())
+    fallback = f"it resumes from {resume.name}" if resume else "it restarts, as there is none before"
+    notes = tuple(f"{problem}; {fallback}" for problem in problems)
+    return CheckpointConfig(folder=path, every=grid.checkpoint_every, resume=resume), notes
 
 
-def _last(grid: Grid, cell: Cell, own: Path) -> tuple[Path | None, tuple[str, ...]]:
-    """The checkpoint that a run goes on from, and what is wrong with later ones.
+def _find_resume_checkpoint(grid: Grid, cell: Cell, checkpoint_dir: Path) -> tuple[Path | None, tuple[str, ...]]:
+    """Return the checkpoint to resume from, and the problems found in newer ones.
 
-    Its own or, if it has none yet, the last one of fewer or more workers.
+    If the run has no checkpoint yet, use the latest one saved with an earlier world size.
     """
-    found, problems = last_sound(own)
-    if found or problems:
-        return found, tuple(problems)
+    checkpoint, problems = find_last_valid_checkpoint(checkpoint_dir)
+    if checkpoint or problems:
+        return checkpoint, tuple(problems)
     assert grid.out is not None, "a grid that continues has a folder"
-    folders = [grid.out / replace(cell, ranks=ranks).folder / CHECKPOINTS for ranks in grid.resized_from]
-    others = [last_sound(folder) for folder in folders]
+    folders = [grid.out / replace(cell, ranks=ranks).folder / CHECKPOINT_DIR for ranks in grid.resized_from]
+    others = [find_last_valid_checkpoint(folder) for folder in folders]
     best = max((path for path, _ in others if path), key=lambda path: path.name, default=None)
-    return best, tuple(problem for _, several in others for problem in several)
+    return best, tuple(problem for _, folder_problems in others for problem in folder_problems)
 
 
-def _result(grid: Grid, cell: Cell, ran: _Ran, parts: Split, form: Cost | None) -> Result:
-    finished, record, warm_up = list(parts.finished()), ran.record, grid.warm_up(cell.strategy)
-    mean = mean_step(parts, warm_up)
-    return Result(
+def _build_result(
+    grid: Grid, cell: Cell, attempt: _RunAttempt, breakdown: RunBreakdown, cost: Cost | None
+) -> CellResult:
+    finished, record, warm_up = list(breakdown.finished_steps()), attempt.record, grid.warmup_steps(cell.strategy)
+    mean = mean_step(breakdown, warm_up)
+    return CellResult(
         cell=cell,
         engine=grid.engine_name,
         steps=len(finished),
         lost=record.lost if record else {},
         mean=mean,
-        final_loss=_loss(parts, finished[-1]) if finished else None,
-        metrics=_told(record, "metric") or {},
-        time_to_target=_told(record, "time_to_target"),
-        evaluations=_told(record, "evaluations") or (),
-        closed_form=form,
-        closed_form_time=_closed_form_time(form, mean, grid.roofline(cell.cluster)),
-        busiest=busiest(record, parts, warm_up) if record else 0.0,
-        error=ran.error,
-        interrupted=ran.interrupted,
-        notes=ran.notes,
+        final_loss=_global_loss(breakdown, finished[-1]) if finished else None,
+        metrics=_worker_result(record, "metric") or {},
+        time_to_target=_worker_result(record, "time_to_target"),
+        evaluations=_worker_result(record, "evaluations") or (),
+        analytical_cost=cost,
+        analytical_step_time=_analytical_step_time(cost, mean, grid.roofline(cell.cluster)),
+        max_bytes_sent=busiest_rank_bytes(record, breakdown, warm_up) if record else 0.0,
+        error=attempt.error,
+        interrupted=attempt.interrupted,
+        notes=attempt.notes,
     )
 
 
-def closed_form(grid: Grid, cell: Cell) -> Cost | None:
-    """The strategy's own account of a step of a cell; None where it has none, or the shape of a step is not known."""
-    if grid.workload is None or not cell.strategy.has_closed_form:
+def analytical_cost(grid: Grid, cell: Cell) -> Cost | None:
+    """Return the strategy's analytical step cost, or None without a cost model or traced workload."""
+    if grid.workload is None or not cell.strategy.has_analytical_model:
         return None
-    place = grid.place(cell)
-    given = (grid.workload, place, grid.batch_of(cell.ranks), contention(ROOFLINE, place))
-    return cell.strategy.planned(*given).cost(*given)
+    placement = grid.placement(cell)
+    cost_args = (grid.workload, placement, grid.global_batch_size(cell.ranks), with_contention(ROOFLINE, placement))
+    return cell.strategy.resolve_options(*cost_args).cost(*cost_args)
 
 
-def _closed_form_time(form: Cost | None, mean: MeanStep | None, roofline: bool) -> float | None:
-    """A closed form knows what is sent and when; what computing takes on a host it cannot know."""
-    if form is None or roofline:
-        return form.step_time if form else None
-    return mean.compute + form.step_time - form.compute - form.codec if mean else None
+def _analytical_step_time(cost: Cost | None, mean: MeanStep | None, roofline: bool) -> float | None:
+    """Return the analytical step time, substituting the run's compute time unless `roofline` is set."""
+    if cost is None or roofline:
+        return cost.step_time if cost else None
+    return mean.compute + cost.step_time - cost.compute - cost.codec if mean else None
 
 
-def _loss(parts: Split, step: int) -> float | None:
+def _global_loss(breakdown: RunBreakdown, step: int) -> float | None:
     """Mean loss of a step's global batch: the workers' means, weighted by their samples."""
     total, samples = 0.0, 0
-    for rank in parts.ranks:
-        for one in rank.steps:
-            if one.step == step and one.values.get("loss") is not None:
-                total += one.values["loss"] * one.values.get("samples", 1)
-                samples += one.values.get("samples", 1)
+    for rank in breakdown.ranks:
+        for rank_step in rank.steps:
+            if rank_step.step == step and rank_step.values.get("loss") is not None:
+                total += rank_step.values["loss"] * rank_step.values.get("samples", 1)
+                samples += rank_step.values.get("samples", 1)
     return total / samples if samples and math.isfinite(total) else None
 
 
-def _told(record: RunRecord | None, key: str) -> Any:
-    """What the first worker that is there, which evaluates, has handed back under a key."""
+def _worker_result(record: RunRecord | None, key: str) -> Any:
+    """Return `key` from the result of the first surviving worker, which runs the evaluation."""
     first = next((result for result in record.results if isinstance(result, dict)), None) if record else None
     return first.get(key) if first is not None else None

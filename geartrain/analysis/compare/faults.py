@@ -1,4 +1,4 @@
-"""What planned events have cost a run: beside it, the same one runs on the same cluster without them."""
+"""Measure the cost of injected faults against the same run without them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from geartrain.perf.trace.log import RunRecord
 
 
 @dataclass(frozen=True, kw_only=True)
-class Faults:
-    """Seconds; None where a run did not come so far.
+class FaultImpact:
+    """The cost of faults to a run. Times are in seconds, or None if the run did not get that far.
 
     Attributes:
-        training_time: from the begin of the first step to the end of the last one.
-        training_time_without_events, time_to_target_without_events: of the run without them.
-        lost_work: training that was done again after a restart.
-        restarts: how often training went on with other workers, or from a checkpoint.
+        training_time: Time from the start of the first step to the end of the last.
+        training_time_without_events, time_to_target_without_events: Times of the fault-free run.
+        lost_work: Training time repeated after restarts.
+        restarts: Number of times training resumed with other workers or from a checkpoint.
     """
 
     training_time: float | None = None
@@ -32,27 +32,29 @@ class Faults:
         return asdict(self)
 
 
-FAULT_KEYS = tuple(Faults.__dataclass_fields__)
+FAULT_KEYS = tuple(FaultImpact.__dataclass_fields__)
 
 
 def without_events(cluster: Cluster) -> Cluster:
-    """The same cluster on which nothing goes wrong."""
+    """Return a copy of `cluster` without injected faults."""
     return cluster.model_copy(update={"events": ()})
 
 
-def faults_of(record: RunRecord | None, undisturbed: RunRecord | None, told: Callable[..., Any]) -> Faults:
-    """What events have cost.
+def measure_fault_impact(
+    record: RunRecord | None, baseline: RunRecord | None, get_result: Callable[..., Any]
+) -> FaultImpact:
+    """Compare a run that had faults with its fault-free baseline.
 
     Args:
-        record: of the run that met them.
-        undisturbed: of the run that did not.
-        told: (record, key) -> what its first worker has handed back.
+        record: The run with faults.
+        baseline: The run without faults.
+        get_result: Maps (record, key) to the value returned by the first worker.
     """
     restarts = record.restarts if record else []
-    return Faults(
+    return FaultImpact(
         training_time=_training_time(record),
-        training_time_without_events=_training_time(undisturbed),
-        time_to_target_without_events=told(undisturbed, "time_to_target"),
+        training_time_without_events=_training_time(baseline),
+        time_to_target_without_events=get_result(baseline, "time_to_target"),
         lost_work=sum(restart.lost_work for restart in restarts),
         restarts=len(restarts),
     )

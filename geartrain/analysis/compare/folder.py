@@ -1,9 +1,8 @@
-"""What a grid keeps in its folder beside its runs, so that it can go on after it was ended.
+"""Files that a comparison stores next to its runs so that it can be resumed.
 
-grid.json           what was asked for, the complete configuration of every run, and fingerprints of the user's own
-                    files that decide how runs go; written before anything runs
-baselines.json      what one worker alone computes for the whole batch, for each cluster and batch
-compare.json        the list that `--json` prints, with the efficiency of each run and why it failed; at the end
+grid.json        the user's options, every run's configuration, and fingerprints of user files; written first
+baselines.json   single-worker compute time for the global batch, per cluster and batch size
+compare.json     the list that `--json` prints, with each run's efficiency and error; written last
 """
 
 from __future__ import annotations
@@ -16,18 +15,20 @@ from typing import Any
 
 from geartrain.analysis.compare.grid import Grid
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.write import used_alone, write_together
-from geartrain.perf.trace.files import RunFolder, plain, read_sealed, readable, sealed
+from geartrain.common.write import lock_folder, write_files_atomically
+from geartrain.perf.trace.files import RunFolder, checksummed_json, pretty_json, read_checksummed_json, to_jsonable
 
 FORMAT = 2
-GRID, BASELINES, COMPARE = "grid.json", "baselines.json", "compare.json"
+GRID_FILE, BASELINES_FILE, COMPARE_FILE = "grid.json", "baselines.json", "compare.json"
 
 
 class GridFolder:
-    """The folder of a grid; found writable, free, and of the same grid where that goes on, before anything runs.
+    """The locked output folder of a comparison.
+
+    The constructor checks that it is writable, not in use and, when resuming, holds the same grid.
 
     Attributes:
-        problems: what could not be written; the grid goes on without.
+        problems: Write errors, which do not stop the comparison.
     """
 
     def __init__(self, grid: Grid) -> None:
@@ -35,8 +36,8 @@ class GridFolder:
         self.path = RunFolder(grid.out).path
         self.baselines: dict[str, float | None] = {}
         self.problems: list[str] = []
-        self._held = ExitStack()
-        self._held.enter_context(used_alone(self.path))
+        self._lock = ExitStack()
+        self._lock.enter_context(lock_folder(self.path))
         try:
             self._begin(grid)
         except BaseException:
@@ -47,52 +48,54 @@ class GridFolder:
         cells = {cell.folder: grid.config(cell) for cell in grid.cells}
         content = {"format": FORMAT, "asked": grid.asked, "files": grid.files, "cells": cells}
         if grid.resume:
-            kept = read_grid(self.path)
-            _check_files(self.path, kept["files"], grid.files)
-            if kept["asked"].get("resized_from") == grid.asked.get("resized_from"):
-                _check_same(self.path, kept["cells"], plain(cells))
-            else:  # it goes on with other numbers of workers, and so do those who go on with it later
-                write_together({self.path / GRID: sealed(content)})
-            self.baselines = read_sealed(self.path / BASELINES, "list of baselines")
+            saved = read_grid(self.path)
+            _check_files(self.path, saved["files"], grid.files)
+            if saved["asked"].get("resized_from") == grid.asked.get("resized_from"):
+                _check_same_config(self.path, saved["cells"], to_jsonable(cells))
+            else:  # resuming with new world sizes; save them for later resumes
+                write_files_atomically({self.path / GRID_FILE: checksummed_json(content)})
+            self.baselines = read_checksummed_json(self.path / BASELINES_FILE, "list of baselines")
             return
-        write_together({self.path / BASELINES: sealed({}), self.path / GRID: sealed(content)})
+        write_files_atomically(
+            {self.path / BASELINES_FILE: checksummed_json({}), self.path / GRID_FILE: checksummed_json(content)}
+        )
 
     def close(self) -> None:
-        """Let others write to the folder."""
-        self._held.close()
+        """Release the folder lock."""
+        self._lock.close()
 
-    def keep_baseline(self, name: str, seconds: float | None) -> None:
-        """Remember what one worker alone computes."""
+    def save_baseline(self, name: str, seconds: float | None) -> None:
+        """Save a single-worker compute time."""
         self.baselines[name] = seconds
-        self._write(BASELINES, sealed(self.baselines))
+        self._write(BASELINES_FILE, checksummed_json(self.baselines))
 
-    def finish(self, objects: list[dict[str, Any]]) -> None:
+    def write_results(self, objects: list[dict[str, Any]]) -> None:
         """Write the list of results."""
-        self._write(COMPARE, readable(objects))
+        self._write(COMPARE_FILE, pretty_json(objects))
 
     def _write(self, name: str, content: bytes) -> None:
         try:
-            write_together({self.path / name: content})
+            write_files_atomically({self.path / name: content})
         except OutputError as error:
             self.problems.append(str(error))
 
 
 def read_grid(folder: Path) -> dict[str, Any]:
-    """`grid.json` of a folder; ConfigurationError when it has none."""
-    if not (folder / GRID).is_file():
+    """Read `grid.json` from `folder`. Raises `ConfigurationError` if it is missing or incompatible."""
+    if not (folder / GRID_FILE).is_file():
         raise ConfigurationError(
-            f"there is no comparison to resume in {str(folder)!r}: it has no {GRID}\n"
+            f"there is no comparison to resume in {str(folder)!r}: it has no {GRID_FILE}\n"
             "  give a folder that `geartrain compare --out` wrote"
         )
-    found = read_sealed(folder / GRID, "description of a grid")
-    if found.get("format") != FORMAT:
+    saved = read_checksummed_json(folder / GRID_FILE, "description of a grid")
+    if saved.get("format") != FORMAT:
         raise ConfigurationError(f"the grid in {str(folder)!r} is of another version of geartrain; start a new one")
-    return found
+    return saved
 
 
-def _check_files(folder: Path, kept: Mapping[str, str], now: Mapping[str, str]) -> None:
-    """Refuse to go on where code, or what else decides how runs go, has another content than at the begin."""
-    changed = [name for name in kept if now.get(name) != kept[name]]
+def _check_files(folder: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:
+    """Raise `ConfigurationError` if user code or input files changed since the comparison started."""
+    changed = [name for name in saved if current.get(name) != saved[name]]
     if changed:
         raise ConfigurationError(
             f"the grid in {str(folder)!r} was started with other versions of the files {', '.join(changed)}\n"
@@ -100,24 +103,26 @@ def _check_files(folder: Path, kept: Mapping[str, str], now: Mapping[str, str]) 
         )
 
 
-def differences(kept: Any, now: Any, path: str = "") -> list[str]:
-    """Where two values in JSON's words differ, as `path: there ..., here ...`."""
-    if isinstance(kept, dict) and isinstance(now, dict):
+def diff_configs(saved: Any, current: Any, path: str = "") -> list[str]:
+    """List the differences between two JSON values, as `path: there ..., here ...`."""
+    if isinstance(saved, dict) and isinstance(current, dict):
         return [
             line
-            for key in [*kept, *(key for key in now if key not in kept)]
-            for line in differences(kept.get(key), now.get(key), f"{path}.{key}" if path else key)
+            for key in [*saved, *(key for key in current if key not in saved)]
+            for line in diff_configs(saved.get(key), current.get(key), f"{path}.{key}" if path else key)
         ]
-    return [] if kept == now else [f"{path}: there {json.dumps(kept)}, here {json.dumps(now)}"]
+    return [] if saved == current else [f"{path}: there {json.dumps(saved)}, here {json.dumps(current)}"]
 
 
-def _check_same(folder: Path, kept: dict[str, Any], now: dict[str, Any]) -> None:
-    if kept == now:
+def _check_same_config(folder: Path, saved: dict[str, Any], current: dict[str, Any]) -> None:
+    if saved == current:
         return
-    lines = [f"only there: {name}" for name in kept if name not in now]
-    lines += [f"only here: {name}" for name in now if name not in kept]
-    # The same difference in every cell is told once.
-    lines += dict.fromkeys(line for name in kept if name in now for line in differences(kept[name], now[name]))
+    lines = [f"only there: {name}" for name in saved if name not in current]
+    lines += [f"only here: {name}" for name in current if name not in saved]
+    # Report a difference shared by several cells only once.
+    lines += dict.fromkeys(
+        line for name in saved if name in current for line in diff_configs(saved[name], current[name])
+    )
     raise ConfigurationError(
         f"the grid in {str(folder)!r} has another configuration:\n"
         + "".join(f"  {line}\n" for line in lines[:10])

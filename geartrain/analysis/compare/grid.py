@@ -1,4 +1,4 @@
-"""What shall be compared: a grid of strategies, clusters and numbers of workers, checked before anything runs."""
+"""The grid of strategies, clusters and world sizes to compare, validated before anything runs."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.resource_limits import MOST_SEED, check_ranks, check_whole
-from geartrain.distributed.cost_terms import deal
+from geartrain.common.resource_limits import MAX_SEED, check_int_range, check_ranks
+from geartrain.distributed.cost_terms import set_node_speeds
 from geartrain.engines.base import Engine, check_events
-from geartrain.perf.cluster import Cluster, Placement, ServicePlace
+from geartrain.perf.cluster import Cluster, Placement, ServicePlacement
 from geartrain.perf.compute.compute import ROOFLINE
-from geartrain.perf.compute.contention import contention
-from geartrain.perf.trace.means import WARM_UP
+from geartrain.perf.compute.contention import with_contention
+from geartrain.perf.trace.means import WARMUP_STEPS
 from geartrain.perf.workload.spec import Workload
-from geartrain.training.core.strategy import Strategy, check_samples, check_shapes
+from geartrain.training.core.strategy import Strategy, check_batch_size, check_supports_meta
 from geartrain.training.core.worker import Task
-from geartrain.training.early_stopping import Targets
+from geartrain.training.early_stopping import StoppingTargets
 
 BASELINE_STEPS = 8
 """Steps of the run on one worker that efficiency is measured against."""
@@ -27,23 +27,23 @@ BASELINE_STEPS = 8
 
 @dataclass(frozen=True)
 class Cell:
-    """One run of the grid."""
+    """One run of a comparison: a strategy, a cluster and a number of workers."""
 
     strategy: Strategy
     cluster: Cluster
     ranks: int
 
     @property
-    def services(self) -> tuple[ServicePlace, ...]:
+    def services(self) -> tuple[ServicePlacement, ...]:
         return tuple(self.strategy.roles(self.ranks).services)
 
-    def place(self) -> Placement:
-        """Where everyone lives; PlacementError when they do not fit."""
+    def placement(self) -> Placement:
+        """Place the ranks on the cluster. Raises `PlacementError` if they do not fit."""
         return Placement(self.cluster, self.ranks, self.services)
 
     @property
     def folder(self) -> str:
-        """A name that every file system takes, different for every cell of a grid."""
+        """A portable folder name that is unique within the grid."""
         text = f"{self.strategy}--{self.cluster.name}--{self.ranks}"
         return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
 
@@ -57,29 +57,29 @@ def _always(cluster: Cluster) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class Grid:
-    """A comparison.
+    """The configuration of a strategy comparison.
 
     Args:
-        task: what is trained; of a workload, the shapes to go through the motions with.
-        subject: name of the task or workload, for tables and files.
-        workload: the shape of one step, for closed forms; None when it could not be traced.
-        meta: run on shapes alone, without numbers.
-        strategies, clusters, ranks: their product is the grid.
-        engine: runs one cell; called for each.
-        engine_name: as on the command line.
-        steps, seed: of every run.
-        batch: global, in samples: the same for all runs, or one for each number of workers.
-        roofline: whether a cluster's computing is priced by the roofline that closed forms assume.
-        single: the strategy of one worker alone, which efficiency is measured against; None leaves efficiency out.
-        out: folder for the runs' files, one below it for each cell; None writes nothing.
-        resume: go on with what is in `out`: runs that are complete are read, others go on from their last checkpoint.
-        resized_from: numbers of workers that took the runs so far, where others go on with them.
-        checkpoint_every: steps between the checkpoints of a run; 0 makes none.
-        targets: what ends a run early, and what is evaluated on the way.
-        jobs: simulated runs at a time, in processes of their own if there are several.
-        options: whatever else decided how it went, for the record.
-        asked: what a user asked for, kept in `out` so that it need not be said again to go on.
-        files: of the user's own that decide how runs go -> fingerprint of the content.
+        task: Task to train; for a workload, the task that replays its shapes on meta tensors.
+        subject: Name of the task or workload, for tables and files.
+        workload: Traced step for analytical models; None if tracing failed.
+        meta: Whether to run on meta tensors.
+        strategies, clusters, ranks: Axes whose Cartesian product is the grid.
+        engine: Creates the engine for a cell's cluster.
+        engine_name: Engine name as on the command line.
+        steps, seed: Step count and seed of every run.
+        batch: Global batch size, either fixed or by number of workers.
+        roofline: Returns whether a cluster's compute times come from the roofline that analytical models assume.
+        single: Single-worker strategy used as the efficiency baseline; None omits efficiency.
+        out: Output folder, with one subfolder per cell; None writes nothing.
+        resume: Whether to load the completed runs in `out` and resume the others from their last checkpoints.
+        resized_from: Earlier world sizes whose checkpoints may be resumed.
+        checkpoint_every: Steps between checkpoints; 0 disables them.
+        targets: Early-stopping targets and evaluation schedule.
+        jobs: Number of concurrent simulated runs; above 1, they run in separate processes.
+        options: Other options that affect the runs, stored in their records.
+        asked: The user's options, saved in `out` so that resuming does not need them again.
+        files: Content fingerprint of each user file that affects the runs.
     """
 
     task: Task
@@ -100,7 +100,7 @@ class Grid:
     resume: bool = False
     resized_from: Sequence[int] = ()
     checkpoint_every: int = 0
-    targets: Targets | None = None
+    targets: StoppingTargets | None = None
     jobs: int = 1
     options: dict[str, Any] = field(default_factory=dict)
     asked: dict[str, Any] = field(default_factory=dict)
@@ -108,7 +108,7 @@ class Grid:
 
     @property
     def cells(self) -> tuple[Cell, ...]:
-        """Cluster by cluster, from few workers to many, the strategies beside each other."""
+        """All cells, ordered by cluster, then increasing world size, then strategy."""
         return tuple(
             Cell(strategy, cluster, ranks)
             for cluster in self.clusters
@@ -116,21 +116,23 @@ class Grid:
             for strategy in self.strategies
         )
 
-    def batch_of(self, ranks: int) -> int:
-        """Samples in a step of so many workers together."""
+    def global_batch_size(self, ranks: int) -> int:
+        """Return the global batch size for `ranks` workers."""
         return self.batch if isinstance(self.batch, int) else self.batch[ranks]
 
-    def place(self, cell: Cell) -> Placement:
-        """Where everyone of a cell lives, and how its batches are dealt."""
-        place = cell.place()
-        return deal(place, self.workload, self.batch_of(cell.ranks), contention(ROOFLINE, place))
+    def placement(self, cell: Cell) -> Placement:
+        """Return the cell's rank placement, including how the batch is split across workers."""
+        placement = cell.placement()
+        return set_node_speeds(
+            placement, self.workload, self.global_batch_size(cell.ranks), with_contention(ROOFLINE, placement)
+        )
 
-    def warm_up(self, strategy: Strategy) -> int:
-        """Steps at the start that means leave out."""
-        return WARM_UP + (strategy.settles_after if self.meta else 0)
+    def warmup_steps(self, strategy: Strategy) -> int:
+        """Return the number of initial steps excluded from averages."""
+        return WARMUP_STEPS + (strategy.profiling_steps if self.meta else 0)
 
     def check(self) -> None:
-        """ConfigurationError when some cell cannot run; nothing has run then."""
+        """Raise `ConfigurationError` if any cell cannot run."""
         if not (self.strategies and self.clusters and self.ranks):
             raise ConfigurationError(
                 "nothing to compare: give at least one strategy, one cluster and one number of workers"
@@ -139,25 +141,25 @@ class Grid:
             raise TaskError(f"{self.steps} steps train nothing; give --steps 1 or more")
         for ranks in self.ranks:
             for strategy in self.strategies:
-                check_samples(strategy, ranks, self.batch_of(ranks))
+                check_batch_size(strategy, ranks, self.global_batch_size(ranks))
         self._check_numbers()
-        self._check_saving()
+        self._check_run_options()
         for name, count in Counter(cell.folder for cell in self.cells).items():
             if count > 1:
                 raise ConfigurationError(f"the grid holds {name!r} twice; leave one of them")
         for cluster in self.clusters:
             check_events(cluster, self.engine_name)
         for cell in self.cells:
-            check_ranks(cell.place().num_ranks, simulated=self.engine_name == "simulated")
+            check_ranks(cell.placement().num_ranks, simulated=self.engine_name == "simulated")
             if self.meta:
-                check_shapes(cell.strategy)
+                check_supports_meta(cell.strategy)
 
     def _check_numbers(self) -> None:
-        check_whole("--steps", self.steps)
-        check_whole("--batch", max(map(self.batch_of, self.ranks)))
-        check_whole("--seed", self.seed, least=0, most=MOST_SEED)
+        check_int_range("--steps", self.steps)
+        check_int_range("--batch", max(map(self.global_batch_size, self.ranks)))
+        check_int_range("--seed", self.seed, minimum=0, maximum=MAX_SEED)
 
-    def _check_saving(self) -> None:
+    def _check_run_options(self) -> None:
         if self.meta and (self.checkpoint_every or self.targets):
             raise ConfigurationError(
                 "a workload is simulated for timing only: it has no checkpoints, loss or metric, so leave out "
@@ -175,7 +177,7 @@ class Grid:
             )
 
     def config(self, cell: Cell) -> dict[str, Any]:
-        """The complete effective configuration of a cell, in JSON's words."""
+        """Return the complete effective configuration of a cell as a JSON-compatible dict."""
         strategy = cell.strategy
         names = [field.name for field in fields(strategy)]  # type: ignore[arg-type]  # every strategy is a dataclass
         return {
@@ -189,8 +191,8 @@ class Grid:
             "ranks": cell.ranks,
             "services": [service.name for service in cell.services],
             "steps": self.steps,
-            "warm_up_steps": next((n for n in (self.warm_up(strategy), WARM_UP) if self.steps > n), 0),
-            "batch": self.batch_of(cell.ranks),
+            "warm_up_steps": next((n for n in (self.warmup_steps(strategy), WARMUP_STEPS) if self.steps > n), 0),
+            "batch": self.global_batch_size(cell.ranks),
             "seed": self.seed,
             "checkpoint_every": self.checkpoint_every,
             "files": self.files,

@@ -1,4 +1,4 @@
-"""Running a grid: run by run, with progress, and whatever goes wrong in one of them told and left behind."""
+"""Execute a comparison grid, reporting progress and continuing past failed runs."""
 
 from __future__ import annotations
 
@@ -7,74 +7,74 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from geartrain.analysis.compare.cell import Result, run_cell, whole_batch_compute
-from geartrain.analysis.compare.finished import read_result
+from geartrain.analysis.compare.cell import CellResult, run_cell, single_worker_compute_time
 from geartrain.analysis.compare.folder import GridFolder
 from geartrain.analysis.compare.grid import Cell, Grid
-from geartrain.analysis.compare.table import comparison_parts, remarks
+from geartrain.analysis.compare.saved_results import read_result
+from geartrain.analysis.compare.table import collect_notes, comparison_parts
 from geartrain.analysis.compare.verdict import verdict
-from geartrain.analysis.report.answer import Answer, Line, Part, as_csv, plain_page
 from geartrain.analysis.report.page import report_html
+from geartrain.analysis.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.analysis.report.run_loader import read_runs
 from geartrain.common.units import format_time
-from geartrain.perf.trace.files import readable
-from geartrain.perf.trace.progress import Progress
-from geartrain.training.early_stopping import Targets
+from geartrain.perf.trace.files import pretty_json
+from geartrain.perf.trace.progress import ProgressReporter
+from geartrain.training.early_stopping import StoppingTargets
 
 
 @dataclass(repr=False)
-class Comparison(Answer):
-    """The results of a grid so far.
+class Comparison(Result):
+    """The results of a strategy comparison, possibly partial.
 
     Attributes:
-        results: one per cell that was started, in the grid's order.
-        baselines: `alone_of` a cell -> seconds that one worker alone computes for the whole batch.
-        interrupted: the user stopped it; cells that have no result never ran.
-        unwritten: what could not be written of the grid as a whole.
-        notes: how it was run and priced.
+        results: One result per started cell, in grid order.
+        baselines: Seconds that one worker takes to compute the global batch, by `baseline_key`.
+        interrupted: Whether the user stopped the comparison. Cells without a result never ran.
+        write_errors: Errors from writing the grid-level files.
+        notes: Remarks on how the runs were executed and their compute times estimated.
     """
 
     grid: Grid
-    results: list[Result] = field(default_factory=list)
+    results: list[CellResult] = field(default_factory=list)
     baselines: dict[str, float | None] = field(default_factory=dict)
     interrupted: bool = False
-    unwritten: Sequence[str] = ()
+    write_errors: Sequence[str] = ()
     notes: Sequence[str] = ()
 
     @property
-    def failed(self) -> Sequence[Result]:
+    def failed(self) -> Sequence[CellResult]:
         return [result for result in self.results if result.error and not result.interrupted]
 
-    def efficiency(self, result: Result) -> float | None:
-        """compute of the whole batch on one worker / (workers * step time)."""
-        alone = self.baselines.get(alone_of(self.grid, result.cell))
-        if alone is None or result.mean is None or result.mean.step_time <= 0:
+    def efficiency(self, result: CellResult) -> float | None:
+        """Return single-worker compute time / (workers * step time), or None if either is unknown."""
+        baseline = self.baselines.get(baseline_key(self.grid, result.cell))
+        if baseline is None or result.mean is None or result.mean.step_time <= 0:
             return None
-        return alone / (result.cell.ranks * result.mean.step_time)
+        return baseline / (result.cell.ranks * result.mean.step_time)
 
     @property
     def verdict(self) -> str:
-        """Who wins and why, in one sentence."""
+        """One sentence naming the fastest strategy and why it is fastest."""
         return verdict(self.results)
 
-    def parts(self) -> Iterator[Part]:
-        """The table, why cells failed, what the columns mean, and who wins."""
+    def display_items(self) -> Iterator[DisplayItem]:
+        """Yield the table, failures, column legend and verdict."""
         yield from comparison_parts(self)
         if len(self.grid.cells) > 1:
-            yield Line(self.verdict)
-        yield from (Line(note, "dim") for note in (*remarks(self), *self.notes))
+            yield Paragraph(self.verdict)
+        yield from (Paragraph(note, "dim") for note in (*collect_notes(self), *self.notes))
 
     def records(self) -> list[dict[str, Any]]:
-        """One dictionary for each run: the keys of `geartrain compare --json`, with `workers` for `ranks`, and more."""
+        """Return one dict per run: a superset of `geartrain compare --json`, with `workers` for `ranks`."""
         return [self._record(result) for result in self.results]
 
-    def _record(self, result: Result) -> dict[str, Any]:
+    def _record(self, result: CellResult) -> dict[str, Any]:
         values = result.as_json()
         return {
             "strategy": values.pop("strategy"),
             "cluster": values.pop("cluster"),
             "workers": values.pop("ranks"),
-            "batch": self.grid.batch_of(result.cell.ranks),
+            "batch": self.grid.global_batch_size(result.cell.ranks),
             **values,
             "lost": len(result.lost),
             "efficiency": self.efficiency(result),
@@ -83,64 +83,64 @@ class Comparison(Answer):
 
     def files(self) -> Mapping[str, bytes]:
         records = self.records()
-        return {"comparison.json": readable(records), "comparison.csv": as_csv(records)}
+        return {"comparison.json": pretty_json(records), "comparison.csv": as_csv(records)}
 
-    def page(self) -> str:
-        """The report on the files of the runs; the table alone where they left none."""
+    def to_html(self) -> str:
+        """Return the HTML report, or only the table if the runs wrote no files."""
         folders = [Path(result.out) for result in self.results if result.out]
         if folders:
             return report_html(read_runs(folders))
-        return plain_page(f"Comparison: {self.grid.subject}", self.parts())
+        return render_result_page(f"Comparison: {self.grid.subject}", self.display_items())
 
 
 @dataclass(frozen=True)
-class Run:
-    """A cell, or, before the first one of a cluster and batch, one worker alone; numbered in the grid's order."""
+class GridRun:
+    """A grid cell or its single-worker baseline, numbered in grid order."""
 
     number: int
     cell: Cell
-    alone: bool = False
+    is_baseline: bool = False
 
     def __str__(self) -> str:
-        return f"one worker alone on {self.cell.cluster.name}" if self.alone else str(self.cell)
+        return f"one worker alone on {self.cell.cluster.name}" if self.is_baseline else str(self.cell)
 
 
-Outcome: TypeAlias = Result | float | None
-"""Of a cell its result; of one worker alone, the seconds it computes."""
+GridRunOutcome: TypeAlias = CellResult | float | None
+"""A cell's result, or the compute time of a single-worker baseline in seconds."""
 
 
-def alone_of(grid: Grid, cell: Cell) -> str:
-    """The name of the run on one worker that a cell is held against."""
-    return f"{cell.cluster.name} with {grid.batch_of(cell.ranks)} samples"
+def baseline_key(grid: Grid, cell: Cell) -> str:
+    """Return the name of the single-worker baseline that `cell` is compared with."""
+    return f"{cell.cluster.name} with {grid.global_batch_size(cell.ranks)} samples"
 
 
-def runs_of(grid: Grid) -> list[Run]:
-    """All runs of a grid, in order."""
-    runs: list[Run] = []
-    alone: set[str] = set()
+def list_runs(grid: Grid) -> list[GridRun]:
+    """Return all runs in order, with each baseline before the first cell that needs it."""
+    runs: list[GridRun] = []
+    seen_baselines: set[str] = set()
     for cell in grid.cells:
-        if grid.single and alone_of(grid, cell) not in alone:
-            alone.add(alone_of(grid, cell))
-            runs.append(Run(len(runs), cell, alone=True))
-        runs.append(Run(len(runs), cell))
+        if grid.single and baseline_key(grid, cell) not in seen_baselines:
+            seen_baselines.add(baseline_key(grid, cell))
+            runs.append(GridRun(len(runs), cell, is_baseline=True))
+        runs.append(GridRun(len(runs), cell))
     return runs
 
 
 def num_runs(grid: Grid) -> int:
-    """How often `Progress.done` is called when all goes well."""
-    return len(runs_of(grid))
+    """Return the number of runs, including baselines, for progress reporting."""
+    return len(list_runs(grid))
 
 
-def perform(grid: Grid, run: Run) -> Outcome:
-    """Do a run; where the grid goes on and the run is complete, read it."""
-    if run.alone:
-        return whole_batch_compute(grid, run.cell)
-    known = read_result(grid, run.cell) if grid.resume else None
-    return known or run_cell(grid, run.cell)
+def execute_run(grid: Grid, run: GridRun) -> GridRunOutcome:
+    """Execute a run, or load its result if it completed before the grid was resumed."""
+    if run.is_baseline:
+        return single_worker_compute_time(grid, run.cell)
+    saved = read_result(grid, run.cell) if grid.resume else None
+    return saved or run_cell(grid, run.cell)
 
 
-def run_grid(grid: Grid, progress: Progress) -> Comparison:
-    """Check the grid, then do all of its runs; Ctrl-C ends it with what there is."""
+def run_grid(grid: Grid, progress: ProgressReporter) -> Comparison:
+    """Validate the grid and execute all runs. On Ctrl-C, return the partial results."""
     grid.check()
     if not grid.out:
         return _run_all(grid, None, progress)
@@ -151,57 +151,61 @@ def run_grid(grid: Grid, progress: Progress) -> Comparison:
         folder.close()
 
 
-def _run_all(grid: Grid, folder: GridFolder | None, progress: Progress) -> Comparison:
+def _run_all(grid: Grid, folder: GridFolder | None, progress: ProgressReporter) -> Comparison:
     comparison = Comparison(grid)
     if folder:
         comparison.baselines.update(folder.baselines)
-    runs = [run for run in runs_of(grid) if not (run.alone and alone_of(grid, run.cell) in comparison.baselines)]
+    runs = [
+        run for run in list_runs(grid) if not (run.is_baseline and baseline_key(grid, run.cell) in comparison.baselines)
+    ]
     for _ in range(num_runs(grid) - len(runs)):
         progress.done("")
-    results: dict[int, Result] = {}
+    results: dict[int, CellResult] = {}
     try:
         for run, outcome in _outcomes(grid, runs, progress):
-            if isinstance(outcome, Result):
+            if isinstance(outcome, CellResult):
                 results[run.number] = outcome
                 comparison.interrupted |= outcome.interrupted
             else:
-                name = alone_of(grid, run.cell)
+                name = baseline_key(grid, run.cell)
                 comparison.baselines[name] = outcome
                 if folder:
-                    folder.keep_baseline(name, outcome)
-            progress.done(describe(run, outcome, grid.targets))
+                    folder.save_baseline(name, outcome)
+            progress.done(describe_outcome(run, outcome, grid.targets))
     except KeyboardInterrupt:
         comparison.interrupted = True
     comparison.results = [result for _, result in sorted(results.items())]
     if folder:
-        folder.finish(
+        folder.write_results(
             [
                 {**result.as_json(), "efficiency": comparison.efficiency(result), "error": result.error}
                 for result in comparison.results
             ]
         )
-        comparison.unwritten = folder.problems
+        comparison.write_errors = folder.problems
     return comparison
 
 
-def _outcomes(grid: Grid, runs: Sequence[Run], progress: Progress) -> Iterator[tuple[Run, Outcome]]:
-    """Each run with its outcome as it ends; after a run that the user stopped, none is begun."""
+def _outcomes(
+    grid: Grid, runs: Sequence[GridRun], progress: ProgressReporter
+) -> Iterator[tuple[GridRun, GridRunOutcome]]:
+    """Yield (run, outcome) as runs finish, stopping after an interrupted one."""
     if grid.jobs > 1:
-        from geartrain.analysis.compare.jobs import in_processes
+        from geartrain.analysis.compare.process_pool import run_in_processes
 
-        yield from in_processes(grid, runs, progress)
+        yield from run_in_processes(grid, runs, progress)
         return
     for run in runs:
         progress.start(str(run))
-        outcome = perform(grid, run)
+        outcome = execute_run(grid, run)
         yield run, outcome
-        if isinstance(outcome, Result) and outcome.interrupted:
+        if isinstance(outcome, CellResult) and outcome.interrupted:
             return
 
 
-def describe(run: Run, outcome: Outcome, targets: Targets | None = None) -> str:
-    """A run and what came of it, in one line."""
-    if not isinstance(outcome, Result):
+def describe_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTargets | None = None) -> str:
+    """Summarize a run and its outcome in one line."""
+    if not isinstance(outcome, CellResult):
         return f"{run}: {'failed' if outcome is None else format_time(outcome) + ' of computing a step'}"
     if outcome.interrupted:
         return f"{run}: stopped after {outcome.steps} steps"
@@ -214,4 +218,4 @@ def describe(run: Run, outcome: Outcome, targets: Targets | None = None) -> str:
         parts.append(f"target reached in {format_time(outcome.time_to_target)}")
     elif targets and (targets.loss, targets.metric) != (None, None):
         parts.append("target not reached")
-    return f"{run}: {', '.join(parts) or 'done'}{' (read)' if outcome.read else ''}"
+    return f"{run}: {', '.join(parts) or 'done'}{' (read)' if outcome.from_cache else ''}"

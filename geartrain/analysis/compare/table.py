@@ -1,4 +1,4 @@
-"""The results of a grid as one table of fixed width, the same in every terminal and in a file."""
+"""Render comparison results as a fixed-width table that does not depend on the terminal."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from geartrain.analysis.compare.cell import Result
+from geartrain.analysis.compare.cell import CellResult
 from geartrain.analysis.compare.grid import Grid
-from geartrain.analysis.report.answer import Line, Part, print_parts
+from geartrain.analysis.report.result import DisplayItem, Paragraph, print_display_items
 from geartrain.common.units import format_size
-from geartrain.training.early_stopping import SMOOTHED, Targets
+from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
 
-if TYPE_CHECKING:  # a comparison shows itself by what stands here
+if TYPE_CHECKING:  # avoids a circular import
     from geartrain.analysis.compare.runner import Comparison
 
 STRATEGY_WIDTH = 32
-"""Columns that a strategy's text may take before it is folded."""
+"""Maximum width of the strategy column; longer text wraps."""
 
-NOTE = """\
+LEGEND = """\
 Times: the slowest worker of each step, averaged over all steps but the first. Sent: payload per worker and step (mean).
 Efficiency: compute time of the whole batch on one worker / (workers x step time).
 Analytic step: time by formula, from the cluster's data sheet or, if compute was measured, from that measurement."""
-"""What the columns mean, to be printed below the table."""
+"""Column legend printed below the table."""
 
 CODEC_NOTE = """\
 Codec: time to encode and decode messages, part of compute. Comm.: time with messages in flight. Hidden: the part of it
 that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."""
-"""What is added where some method compresses."""
+"""Extra legend shown if any strategy uses compression."""
 
 TARGET_NOTE = """\
 Time to target: from the start of training until {targets}; "-": not reached. A run stops
@@ -39,41 +39,41 @@ at its target. Evaluation time is {charged}."""
 FAULT_NOTE = """\
 Lost work: training time since the last checkpoint that had to be repeated. Restarts: how often training resumed from a
 checkpoint or with other workers."""
-"""What is added where workers went or came."""
+"""Extra legend shown if workers failed or joined."""
 
 EVENT_NOTE = "Without events: the same run on the same cluster without its planned events."
-"""What is added where a cluster has planned events."""
+"""Extra legend shown if a cluster has injected faults."""
 
 _UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
 
 
 def comparison_table(comparison: Comparison) -> Table:
-    """One row per cell; a cell that failed says so, its message stands below the table."""
+    """Build the results table with one row per cell. Failed cells are marked "failed"."""
     results = comparison.results
-    factor, unit = _unit(results)
+    factor, unit = _table_time_unit(results)
     table = Table(
         title=_title(comparison), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
     )
-    several = len({result.cell.cluster.name for result in results}) > 1
+    multi_cluster = len({result.cell.cluster.name for result in results}) > 1
     table.add_column("strategy", max_width=STRATEGY_WIDTH, overflow="fold")
-    if several:
+    if multi_cluster:
         table.add_column("cluster", no_wrap=True)
     metric = next((name for result in results for name in result.metrics), "metric")
     times_to_target = [result.time_to_target for result in results if result.time_to_target is not None]
-    target_unit = _unit_of(times_to_target)
-    coding = _codes(results)
-    target = [f"time to\ntarget {target_unit[1]}"] if _asked(comparison.grid.targets) else []
-    planned = any(result.cell.cluster.events for result in results)
-    faults = planned or any(result.faults for result in results)
+    target_unit = _time_unit(times_to_target)
+    uses_codec = _uses_codec(results)
+    target = [f"time to\ntarget {target_unit[1]}"] if _describe_targets(comparison.grid.targets) else []
+    has_events = any(result.cell.cluster.events for result in results)
+    faults = has_events or any(result.faults for result in results)
     if faults and not target:
-        target_unit = _unit_of([r.faults.training_time for r in results if r.faults and r.faults.training_time])
+        target_unit = _time_unit([r.faults.training_time for r in results if r.faults and r.faults.training_time])
     for header in (
         "workers",
         f"step\n{unit}",
         f"compute\n{unit}",
         f"exposed\ncomm. {unit}",
         f"wait\n{unit}",
-        *([f"codec\n{unit}", f"comm.\n{unit}", f"hidden\n{unit}", "residual"] if coding else []),
+        *([f"codec\n{unit}", f"comm.\n{unit}", f"hidden\n{unit}", "residual"] if uses_codec else []),
         "samples\nper s",
         "effi-\nciency",
         "sent per\nworker",
@@ -81,85 +81,87 @@ def comparison_table(comparison: Comparison) -> Table:
         "final\nloss",
         metric,
         *target,
-        *(_fault_headers(target_unit[1], bool(target), planned) if faults else []),
+        *(_fault_headers(target_unit[1], bool(target), has_events) if faults else []),
         f"analytic\nstep {unit}",
         "differ-\nence",
     ):
         table.add_column(header, justify="right", no_wrap=True)
     for i, result in enumerate(results):
-        ends = i + 1 < len(results) and _block(results[i + 1]) != _block(result)
-        where = [result.cell.cluster.name] if several else []
-        values = _values(comparison, result, factor)
-        if coding:
-            values[5:5] = _coding(result, factor)
+        ends_section = i + 1 < len(results) and _section_key(results[i + 1]) != _section_key(result)
+        cluster_column = [result.cell.cluster.name] if multi_cluster else []
+        values = _row_values(comparison, result, factor)
+        if uses_codec:
+            values[5:5] = _codec_values(result, factor)
         if target:
             time = result.time_to_target
-            values.insert(-2, "-" if time is None else _number(time / target_unit[0]))
+            values.insert(-2, "-" if time is None else _format_number(time / target_unit[0]))
         if faults:
-            values[-2:-2] = _fault_values(result, target_unit[0], bool(target), planned)
-        table.add_row(str(result.cell.strategy), *where, *values, end_section=ends)
+            values[-2:-2] = _fault_values(result, target_unit[0], bool(target), has_events)
+        table.add_row(str(result.cell.strategy), *cluster_column, *values, end_section=ends_section)
     return table
 
 
-def _fault_headers(unit: str, has_target: bool, planned: bool) -> list[str]:
+def _fault_headers(unit: str, has_target: bool, has_events: bool) -> list[str]:
     with_events = [] if has_target else [f"training\ntime {unit}"]
-    without_events = [f"without\nevents {unit}"] if planned else []
+    without_events = [f"without\nevents {unit}"] if has_events else []
     return [*with_events, *without_events, f"lost\nwork {unit}", "re-\nstarts"]
 
 
-def _fault_values(result: Result, factor: float, has_target: bool, planned: bool) -> list[str]:
-    """What events or failures have cost, for the columns after the time to the target."""
+def _fault_values(result: CellResult, factor: float, has_target: bool, has_events: bool) -> list[str]:
+    """Format the fault-cost columns, which follow the time to target."""
     faults = result.faults
     if faults is None:
-        return ["-"] * len(_fault_headers("", has_target, planned))
-    without = faults.time_to_target_without_events if has_target else faults.training_time_without_events
-    times = [*([] if has_target else [faults.training_time]), *([without] if planned else []), faults.lost_work]
-    shown = ["-" if time is None else _number(time / factor) for time in times]
+        return ["-"] * len(_fault_headers("", has_target, has_events))
+    baseline = faults.time_to_target_without_events if has_target else faults.training_time_without_events
+    times = [*([] if has_target else [faults.training_time]), *([baseline] if has_events else []), faults.lost_work]
+    shown = ["-" if time is None else _format_number(time / factor) for time in times]
     return [*shown, str(faults.restarts)]
 
 
 def print_comparison(console: Console, comparison: Comparison) -> None:
-    """Print the table, the failures and what the columns mean, never narrower than the table needs."""
-    print_parts(console, comparison_parts(comparison))
+    """Print the table, failures and column legend, at least as wide as the table needs."""
+    print_display_items(console, comparison_parts(comparison))
 
 
-def comparison_parts(comparison: Comparison) -> Iterator[Part]:
-    """The table, the failures and what the columns mean."""
+def comparison_parts(comparison: Comparison) -> Iterator[DisplayItem]:
+    """Yield the table, failures and column legend."""
     yield comparison_table(comparison)
-    yield from (Line(line, "red") for line in failures(comparison))
-    yield from (Line(line, "yellow") for line in losses(comparison))
-    notes = [NOTE, *([CODEC_NOTE] if _codes(comparison.results) else []), *target_notes(comparison.grid)]
+    yield from (Paragraph(line, "red") for line in failure_messages(comparison))
+    yield from (Paragraph(line, "yellow") for line in lost_worker_messages(comparison))
+    notes = [LEGEND, *([CODEC_NOTE] if _uses_codec(comparison.results) else []), *target_notes(comparison.grid)]
     faults = [result for result in comparison.results if result.faults]
     notes += [EVENT_NOTE] if any(result.cell.cluster.events for result in faults) else []
     notes += [FAULT_NOTE] if faults else []
-    yield from (Line(note, "dim") for note in notes)
+    yield from (Paragraph(note, "dim") for note in notes)
 
 
 def target_notes(grid: Grid) -> list[str]:
-    """What the targets mean and what evaluating cost, where there are targets or evaluations."""
+    """Return notes on the targets and on whether evaluation time is counted."""
     targets = grid.targets
     if targets is None:
         return []
     virtual = grid.engine_name == "simulated"
     charged = "counted" if targets.charge_evaluation else f"not counted{'' if virtual else ': all workers pause'}"
-    asked = _asked(targets)
-    if not asked:
-        return [f"The model is evaluated every {targets.every} steps; that time is {charged}."]
-    return [TARGET_NOTE.format(targets=" and ".join(asked), charged=charged)]
+    descriptions = _describe_targets(targets)
+    if not descriptions:
+        return [f"The model is evaluated every {targets.eval_interval} steps; that time is {charged}."]
+    return [TARGET_NOTE.format(targets=" and ".join(descriptions), charged=charged)]
 
 
-def _asked(targets: Targets | None) -> list[str]:
-    """The targets in words."""
+def _describe_targets(targets: StoppingTargets | None) -> list[str]:
+    """Describe each early-stopping target."""
     if targets is None:
         return []
-    loss = [] if targets.loss is None else [f"the mean loss of {SMOOTHED} steps is {targets.loss:g}"]
-    metric = [] if targets.metric is None else [f"the metric, every {targets.every} steps, is {targets.metric:g}"]
+    loss = [] if targets.loss is None else [f"the mean loss of {LOSS_SMOOTHING_STEPS} steps is {targets.loss:g}"]
+    metric = (
+        [] if targets.metric is None else [f"the metric, every {targets.eval_interval} steps, is {targets.metric:g}"]
+    )
     return loss + metric
 
 
-def failures(comparison: Comparison) -> list[str]:
-    """A message for every cell that failed or was cut short, and for those that never ran."""
-    cells: dict[str, list[str]] = {}  # one mistake of the user's often fails many cells: told once
+def failure_messages(comparison: Comparison) -> list[str]:
+    """Return messages for cells that failed, were interrupted or never ran."""
+    cells: dict[str, list[str]] = {}  # one user error often fails many cells; report it once
     for result in comparison.results:
         if result.interrupted:
             steps = f"{result.steps} of {comparison.grid.steps} steps"
@@ -173,96 +175,100 @@ def failures(comparison: Comparison) -> list[str]:
     return lines
 
 
-def losses(comparison: Comparison) -> list[str]:
-    """A message for every worker that a run went on without."""
+def lost_worker_messages(comparison: Comparison) -> list[str]:
+    """Return a message for every worker that a run continued without."""
     return [
-        f"{result.cell}: worker {worker} {how}; the others continued without it"
+        f"{result.cell}: worker {worker} {reason}; the others continued without it"
         for result in comparison.results
-        for worker, how in result.lost.items()
+        for worker, reason in result.lost.items()
     ]
 
 
-def remarks(comparison: Comparison) -> list[str]:
-    """What else a reader must know of cells, like a checkpoint that was passed over, and what could not be written."""
+def collect_notes(comparison: Comparison) -> list[str]:
+    """Return per-cell warnings, such as skipped checkpoints, followed by write errors."""
     notes = [f"{result.cell}: {note}" for result in comparison.results for note in result.notes]
-    return [*notes, *comparison.unwritten]
+    return [*notes, *comparison.write_errors]
 
 
 def _title(comparison: Comparison) -> str:
     grid = comparison.grid
     clusters = ", ".join(dict.fromkeys(cluster.name for cluster in grid.clusters))
     clock = "virtual time" if grid.engine_name == "simulated" else "measured"
-    most = "at most " if _asked(grid.targets) else ""
-    steps = f"{most}{grid.steps} steps of {_batch(grid)}"
+    qualifier = "at most " if _describe_targets(grid.targets) else ""
+    steps = f"{qualifier}{grid.steps} steps of {_describe_batch(grid)}"
     return f"{grid.subject} on {clusters}, {grid.engine_name} ({clock}): {steps}"
 
 
-def _batch(grid: Grid) -> str:
-    """The samples of a step, where they differ those of each worker."""
-    batches = {ranks: grid.batch_of(ranks) for ranks in grid.ranks}
+def _describe_batch(grid: Grid) -> str:
+    """Describe the global batch size, or the per-worker size if the global one varies."""
+    batches = {ranks: grid.global_batch_size(ranks) for ranks in grid.ranks}
     if len(set(batches.values())) == 1:
         return f"{next(iter(batches.values()))} samples"
-    each = {batch // ranks for ranks, batch in batches.items()}
-    return f"{min(each)} samples for each worker" if len(each) == 1 else f"{min(batches.values())} samples and more"
+    local_sizes = {batch // ranks for ranks, batch in batches.items()}
+    return (
+        f"{min(local_sizes)} samples for each worker"
+        if len(local_sizes) == 1
+        else f"{min(batches.values())} samples and more"
+    )
 
 
-def _codes(results: Sequence[Result]) -> bool:
-    """Whether some cell encodes what it sends."""
+def _uses_codec(results: Sequence[CellResult]) -> bool:
+    """Return whether any run spent time encoding messages."""
     return any(result.mean is not None and result.mean.codec > 0 for result in results)
 
 
-def _block(result: Result) -> tuple[str, int]:
+def _section_key(result: CellResult) -> tuple[str, int]:
     return result.cell.cluster.name, result.cell.ranks
 
 
-def _unit(results: Sequence[Result]) -> tuple[float, str]:
+def _table_time_unit(results: Sequence[CellResult]) -> tuple[float, str]:
     """The unit for all times of the table, fitting the median step."""
     times = sorted(result.mean.step_time for result in results if result.mean)
-    return _unit_of(times or sorted(result.closed_form_time for result in results if result.closed_form_time))
+    return _time_unit(times or sorted(result.analytical_step_time for result in results if result.analytical_step_time))
 
 
-def _unit_of(times: Sequence[float]) -> tuple[float, str]:
+def _time_unit(times: Sequence[float]) -> tuple[float, str]:
     times = sorted(times)
-    middle = times[len(times) // 2] if times else 1.0
-    return next((pair for pair in _UNITS if middle >= pair[0]), _UNITS[-1])
+    median = times[len(times) // 2] if times else 1.0
+    return next((pair for pair in _UNITS if median >= pair[0]), _UNITS[-1])
 
 
-def _values(comparison: Comparison, result: Result, factor: float) -> list[str]:
-    mean, form, cell = result.mean, result.closed_form_time, result.cell
-    closed = "-" if form is None else _number(form / factor)
+def _row_values(comparison: Comparison, result: CellResult, factor: float) -> list[str]:
+    mean, analytical_time, cell = result.mean, result.analytical_step_time, result.cell
+    analytical_text = "-" if analytical_time is None else _format_number(analytical_time / factor)
     workers = f"{cell.ranks}, {len(result.lost)} lost" if result.lost else str(cell.ranks)
     if mean is None:
-        return [workers, "failed", *["-"] * 10, closed, "-"]
+        return [workers, "failed", *["-"] * 10, analytical_text, "-"]
     efficiency = comparison.efficiency(result)
     return [
         workers,
-        _number(mean.step_time / factor),
-        _number(mean.compute / factor),
-        _number(mean.exposed_communication / factor),
-        _number(mean.wait / factor),
-        _number(comparison.grid.batch_of(cell.ranks) / mean.step_time) if mean.step_time else "-",
+        _format_number(mean.step_time / factor),
+        _format_number(mean.compute / factor),
+        _format_number(mean.exposed_communication / factor),
+        _format_number(mean.wait / factor),
+        _format_number(comparison.grid.global_batch_size(cell.ranks) / mean.step_time) if mean.step_time else "-",
         "-" if efficiency is None else f"{efficiency:.0%}",
         format_size(mean.bytes_sent),
-        _number(mean.messages),
-        _quality(result.final_loss),
-        _quality(result.metric),
-        closed,
-        _percent(mean.step_time / form - 1) if form else "-",
+        _format_number(mean.messages),
+        _format_metric(result.final_loss),
+        _format_metric(result.metric),
+        analytical_text,
+        _format_percent(mean.step_time / analytical_time - 1) if analytical_time else "-",
     ]
 
 
-def _coding(result: Result, factor: float) -> list[str]:
-    """What compression costs and what is left on the wire, for the columns after `wait`."""
+def _codec_values(result: CellResult, factor: float) -> list[str]:
+    """Format the codec, link time, hidden communication and residual memory columns."""
     mean, residual = result.mean, result.residual_memory
     times = (mean.codec, mean.wire, mean.hidden_communication) if mean else (None,) * 3
     return [
-        *("-" if time is None else _number(time / factor) for time in times),
+        *("-" if time is None else _format_number(time / factor) for time in times),
         "-" if residual is None else format_size(residual),
     ]
 
 
-def _number(value: float) -> str:
-    """Counts as they are; else four digits, and what would show as zero but is not is told as less than it."""
+def _format_number(value: float) -> str:
+    """Format integers exactly and floats with four digits; tiny nonzero values become "<0.001"."""
     if isinstance(value, int) or value == 0:
         return f"{value:.0f}"
     if value >= 1000:
@@ -273,13 +279,13 @@ def _number(value: float) -> str:
     return f"{value:.{decimals}f}"
 
 
-def _quality(value: float | None) -> str:
-    """A loss or a metric."""
+def _format_metric(value: float | None) -> str:
+    """Format a loss or metric."""
     if value is None:
         return "-"
     return f"{value:.4f}" if abs(value) < 1e4 else f"{value:.3g}"
 
 
-def _percent(share: float) -> str:
-    text = f"{share:+.1%}"
+def _format_percent(fraction: float) -> str:
+    text = f"{fraction:+.1%}"
     return "0.0%" if float(text[:-1]) == 0 else text

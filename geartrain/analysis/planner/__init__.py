@@ -1,1 +1,1 @@
-"""Plans: batch, devices, servers, strategy and its settings for a model on a cluster, each with its reason."""
+"""The planner: chooses batch size, workers, servers, strategy and options, and explains each choice."""

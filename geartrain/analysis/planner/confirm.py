@@ -1,6 +1,6 @@
-"""The best few candidates, simulated: what a closed form leaves out may change their order.
+"""Simulate the top candidates, since effects that the analytical model omits may reorder them.
 
-Of many workers fewer are simulated, two nodes at least, and the closed form of all is corrected by what that shows.
+Large jobs are simulated with fewer workers (at least two nodes), and the result corrects the full-size estimate.
 """
 
 from __future__ import annotations
@@ -8,72 +8,68 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.analysis.planner import space
-from geartrain.analysis.planner.ask import Candidate
-from geartrain.analysis.planner.predictor import Predictor, Told
+from geartrain.analysis.planner import search_space
+from geartrain.analysis.planner.predictor import Predictor, ProgressFn
+from geartrain.analysis.planner.request import Candidate
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.simulated import simulate
 from geartrain.common.errors import GeartrainError
 
-MOST_RANKS = 64
-"""Workers that are simulated at most."""
+MAX_SIMULATED_RANKS = 64
+"""Maximum number of workers to simulate."""
 
-MOST_MESSAGES = 50_000
-"""Messages in a step that are simulated at most, unless two nodes send more: some ten seconds for each candidate."""
+MAX_SIMULATED_MESSAGES = 50_000
+"""Maximum simulated messages per step, unless two nodes send more; about ten seconds per candidate."""
 
 STEPS = 2
-"""The first warms up."""
+"""Number of simulated steps, including one warm-up step."""
 
 
-def confirmed(ranked: Sequence[Candidate], predict: Predictor, told: Told) -> list[Candidate]:
-    """The candidates in their new order; those that were not simulated follow those that were.
-
-    Args:
-        ranked: the best first.
-    """
-    few = list[Candidate]()
-    for one in ranked:
-        if sum(before.confirmed is not None for before in few) == predict.ask.confirm:
+def rerank_by_simulation(ranked: Sequence[Candidate], predict: Predictor, progress: ProgressFn) -> list[Candidate]:
+    """Simulate and re-sort the top candidates of `ranked` (best first). The rest follow unchanged."""
+    top = list[Candidate]()
+    for candidate in ranked:
+        if sum(earlier.simulated is not None for earlier in top) == predict.request.num_simulated:
             break
-        few.append(_confirmed(one, predict, told))
-    return [*sorted(few, key=lambda one: one.score), *ranked[len(few) :]]
+        top.append(_simulate_candidate(candidate, predict, progress))
+    return [*sorted(top, key=lambda candidate: candidate.score), *ranked[len(top) :]]
 
 
-def _confirmed(one: Candidate, predict: Predictor, told: Told) -> Candidate:
-    form = _smaller(one, predict)
-    question = form.question
-    told(f"{one.strategy} with {question.ranks} worker(s), simulated")
+def _simulate_candidate(candidate: Candidate, predict: Predictor, progress: ProgressFn) -> Candidate:
+    analytical = _scale_down(candidate, predict)
+    spec = analytical.spec
+    progress(f"{candidate.strategy} with {spec.ranks} worker(s), simulated")
     try:
-        found = simulate(question, steps=STEPS)
+        simulated = simulate(spec, steps=STEPS)
     except GeartrainError as error:
-        predict.reject(f"simulation of {one.strategy}", str(error).splitlines()[0])
-        return one
-    return replace(one, confirmed=found, correction=found.step_time / form.step_time)
+        predict.reject(f"simulation of {candidate.strategy}", str(error).splitlines()[0])
+        return candidate
+    return replace(candidate, simulated=simulated, correction=simulated.step_time / analytical.step_time)
 
 
-def _smaller(one: Candidate, predict: Predictor) -> Prediction:
-    """The closed form of all passes and workers, of half of them, of a quarter, ...: the first that can be simulated.
+def _scale_down(candidate: Candidate, predict: Predictor) -> Prediction:
+    """Halve the micro-batches, then the workers, until the candidate is small enough to simulate.
 
-    Passes are alike, so they are left out first.
+    Micro-batches go first because they are identical. Returns the analytical prediction at the reduced size.
     """
-    least = min(one.ranks, 2 * one.closed.question.cluster.nodes[0].devices_per_node)
-    form, passes = one.closed, space.accumulation_steps(one.strategy) or 1
-    while passes % 2 == 0 and _is_long(form):
-        passes //= 2
-        fewer = space.with_settings(one.strategy, {"num_microbatches": str(passes)})
-        smaller = predict(fewer, one.ranks, form.question.batch // 2, one.checkpointing)
+    min_ranks = min(candidate.ranks, 2 * candidate.analytical.spec.cluster.nodes[0].devices_per_node)
+    analytical, num_microbatches = candidate.analytical, search_space.accumulation_steps(candidate.strategy) or 1
+    while num_microbatches % 2 == 0 and _has_too_many_messages(analytical):
+        num_microbatches //= 2
+        reduced_strategy = search_space.with_options(candidate.strategy, {"num_microbatches": str(num_microbatches)})
+        smaller = predict(reduced_strategy, candidate.ranks, analytical.spec.batch // 2, candidate.checkpointing)
         if smaller is None:
             break
-        form = smaller
-    ranks, batch, strategy = one.ranks, form.question.batch, form.question.strategy
-    while ranks // 2 >= least and (ranks > MOST_RANKS or _is_long(form)):
+        analytical = smaller
+    ranks, batch, strategy = candidate.ranks, analytical.spec.batch, analytical.spec.strategy
+    while ranks // 2 >= min_ranks and (ranks > MAX_SIMULATED_RANKS or _has_too_many_messages(analytical)):
         ranks //= 2
-        smaller = predict(strategy, ranks, batch * ranks // one.ranks, one.checkpointing)
+        smaller = predict(strategy, ranks, batch * ranks // candidate.ranks, candidate.checkpointing)
         if smaller is None:
             break
-        form = smaller
-    return form
+        analytical = smaller
+    return analytical
 
 
-def _is_long(form: Prediction) -> bool:
-    return form.messages_per_rank * form.question.ranks > MOST_MESSAGES
+def _has_too_many_messages(analytical: Prediction) -> bool:
+    return analytical.messages_per_rank * analytical.spec.ranks > MAX_SIMULATED_MESSAGES

@@ -1,14 +1,14 @@
-"""How many devices and how many parameter servers are worth having: two lemmas.
+"""Two lemmas that bound the useful number of devices and of parameter servers.
 
-    lemma 1   speedup    = G (1 + R) / (1 + G R)          G devices, R = T_O / T_C: what does not shrink with G (T_O)
-              efficiency = (1 + R) / (1 + G R)            over what does (T_C), both on one device
+    lemma 1   speedup    = G (1 + R) / (1 + G R)          G devices; R = T_O / T_C is the ratio of serial time to
+              efficiency = (1 + R) / (1 + G R)            parallelizable time, both on one device
               R <= (1 - a) / (a G - 1)                    for an efficiency of a on G devices
               G <= (1 + R - a) / (a R)                    likewise
     lemma 2   N >= 2 S W / (B T)                          servers, so that pushes and pulls of S bytes by W workers hide
                                                           behind T seconds of computing; B bytes per second and server
 
-Efficiency is that of time per sample: that a larger batch may need more samples is not in it. Lemma 2 wants parameters
-that are spread evenly by bytes and wires on which nothing else is sent.
+Efficiency refers to time per sample and ignores that a larger batch may need more samples. Lemma 2 assumes that
+parameters are sharded evenly by bytes and that links carry no other traffic.
 
 Source: Zou and others, 2017, arXiv 1709.06622, lemmas 1 and 2, recalled; each is derived again from its terms.
 """
@@ -17,50 +17,50 @@ from __future__ import annotations
 
 import math
 
-_ROUNDING = 1e-9
-"""Relative error of quotients of floats, which must not become a whole device or server."""
+_REL_TOL = 1e-9
+"""Relative tolerance that keeps rounding errors from changing a device or server count."""
 
 
 def speedup(devices: int, overhead: float) -> float:
-    """How many times as fast so many devices are as one.
+    """Return the speedup of `devices` devices over one.
 
     Args:
-        overhead: R, time that does not shrink with devices over time that does.
+        overhead: R, the ratio of serial to parallelizable time.
     """
     return devices * efficiency(devices, overhead)
 
 
 def efficiency(devices: int, overhead: float) -> float:
-    """The speed-up per device."""
+    """Return the speedup per device."""
     return (1 + overhead) / (1 + devices * overhead)
 
 
-def overhead_for(target_efficiency: float, devices: int) -> float:
-    """The largest R at which so many devices have an efficiency; infinite where any R will do.
+def max_overhead(target_efficiency: float, devices: int) -> float:
+    """Return the largest R at which `devices` devices reach the target efficiency; inf if any R does.
 
     Args:
-        wanted: the efficiency, above 0 and at most 1.
+        target_efficiency: A value in (0, 1].
     """
     if target_efficiency * devices <= 1:
         return math.inf
     return (1 - target_efficiency) / (target_efficiency * devices - 1)
 
 
-def devices_for(target_efficiency: float, overhead: float, max_devices: int) -> int:
-    """The most devices that have an efficiency; at least 1.
+def max_efficient_devices(target_efficiency: float, overhead: float, max_devices: int) -> int:
+    """Return the largest device count that reaches the target efficiency, at least 1.
 
     Args:
-        wanted: the efficiency, above 0 and at most 1.
-        overhead: R.
-        most: how many there are.
+        target_efficiency: A value in (0, 1].
+        overhead: R, the ratio of serial to parallelizable time.
+        max_devices: Number of devices available.
     """
     if overhead <= 0:
         return max_devices
     bound = (1 + overhead - target_efficiency) / (target_efficiency * overhead)
-    return max(1, min(max_devices, math.floor(min(bound, max_devices) * (1 + _ROUNDING))))
+    return max(1, min(max_devices, math.floor(min(bound, max_devices) * (1 + _REL_TOL))))
 
 
-def servers_for(
+def min_servers(
     size: float,
     workers: int,
     bandwidth: float,
@@ -69,22 +69,22 @@ def servers_for(
     duplex: bool = False,
     largest_share: float | None = None,
 ) -> int | None:
-    """The fewest servers behind which pushes and pulls hide; None where no number of them does it.
+    """Return the fewest servers with which pushes and pulls fully overlap compute, or None.
 
     Args:
-        size: bytes of all parameters.
-        workers: that push and pull all of them in each round.
-        rate: bytes per second of a server.
-        compute: seconds of computing in a round.
-        duplex: pushes and pulls travel at the same time, each with the whole rate.
-        largest_share: of the bytes that one server has at least, where its tensors are not cut.
+        size: Total parameter bytes.
+        workers: Number of workers; each pushes and pulls all parameters every round.
+        bandwidth: Bytes per second per server.
+        compute: Compute seconds per round.
+        duplex: Whether pushes and pulls run concurrently, each at full bandwidth.
+        largest_share: Minimum fraction of the bytes on the fullest server, if tensors are not split.
     """
     needed = (1 if duplex else 2) * size * workers / bandwidth
     if not needed:
         return 1
-    if compute <= 0 or (largest_share is not None and needed * largest_share > compute * (1 + _ROUNDING)):
+    if compute <= 0 or (largest_share is not None and needed * largest_share > compute * (1 + _REL_TOL)):
         return None
-    return max(1, math.ceil(needed / compute * (1 - _ROUNDING)))
+    return max(1, math.ceil(needed / compute * (1 - _REL_TOL)))
 
 
 def round_time(
@@ -98,15 +98,15 @@ def round_time(
     duplex: bool = False,
     largest_share: float = 0.0,
 ) -> float:
-    """Seconds of a round in which pushes and pulls run beside computing.
+    """Return the seconds of a round in which pushes and pulls overlap compute.
 
         max(T, 2 S W max(1/N, s) / B, 2 S / B_w)
 
     Args:
-        size, workers, rate, compute, duplex: as for `servers_for`.
+        size, workers, bandwidth, compute, duplex: As in `min_servers`.
         servers: N.
         worker_rate: B_w, bytes per second of a worker.
-        largest_share: s, of the bytes that one server has at least.
+        largest_share: s, the minimum fraction of the bytes on the fullest server.
     """
     moved = (1 if duplex else 2) * size
     return max(compute, moved * workers * max(1 / servers, largest_share) / rate, moved / worker_rate)

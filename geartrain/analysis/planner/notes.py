@@ -1,4 +1,4 @@
-"""How batch, workers and servers of a plan were found, and what a reader must know of it."""
+"""Notes that explain a plan's batch size, worker count and server count, and its caveats."""
 
 from __future__ import annotations
 
@@ -6,155 +6,174 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from geartrain.analysis.planner import lemmas
-from geartrain.analysis.planner.ask import AS_GIVEN, Candidate
-from geartrain.analysis.planner.batch import BatchPlan, reference, sizes, tightest
-from geartrain.analysis.planner.convolutions import conv_choices, convolutions
-from geartrain.analysis.planner.knapsack import choose
+from geartrain.analysis.planner.batch_size import (
+    BatchPlan,
+    candidate_batch_sizes,
+    reference_strategy,
+    tightest_rank_memory,
+)
+from geartrain.analysis.planner.convolutions import conv_choices, iter_convolutions
+from geartrain.analysis.planner.knapsack import solve_knapsack
 from geartrain.analysis.planner.predictor import Predictor
-from geartrain.analysis.planner.space import accumulation_steps
+from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING, Candidate
+from geartrain.analysis.planner.search_space import accumulation_steps
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.table import number
+from geartrain.analysis.predict.table import format_number
 from geartrain.common.errors import PlacementError
-from geartrain.common.units import format_rate, format_size, format_time
+from geartrain.common.units import format_bandwidth, format_size, format_time
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 
-_OFF = 0.02
-"""Relative difference of simulation and closed form that is told."""
+_MIN_REPORTED_ERROR = 0.02
+"""Smallest relative gap between simulation and analytical model that is reported."""
 
 
-def overhead(prediction: Prediction) -> float:
-    """R of lemma 1: what a step has beside computing, over the computing of all workers by one.
+def overhead_ratio(prediction: Prediction) -> float:
+    """Return R of lemma 1: a step's non-compute time divided by the total compute time of all workers.
 
     R = T_O / T_C,    T_O = step - compute,    T_C = workers * compute
     """
     rest = prediction.step_time - prediction.compute
-    return rest / (prediction.question.ranks * prediction.compute)
+    return rest / (prediction.spec.ranks * prediction.compute)
 
 
-def servers(predict: Predictor, ranks: int, batch: int, checkpointing: str = AS_GIVEN) -> int | None:
-    """Lemma 2's number of servers, whose pushes and pulls hide behind computing; None where none do."""
-    alone = predict(reference(ranks), ranks, batch, checkpointing)
-    if alone is None:
+def required_servers(
+    predict: Predictor, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
+) -> int | None:
+    """Return the servers needed to overlap all pushes and pulls with compute (lemma 2), or None."""
+    baseline = predict(reference_strategy(ranks), ranks, batch, checkpointing)
+    if baseline is None:
         return None
-    size = predict.ask.workload.gradient_bytes
-    return lemmas.servers_for(size, ranks, _server_rate(predict, ranks), alone.compute)
+    size = predict.request.workload.gradient_bytes
+    return lemmas.min_servers(size, ranks, _server_bandwidth(predict, ranks), baseline.compute)
 
 
-def _server_rate(predict: Predictor, ranks: int) -> float:
-    """Bytes per second of a server's wire: on a node of its own, or, where there is none, of the last worker's."""
+def _server_bandwidth(predict: Predictor, ranks: int) -> float:
+    """Return the bytes per second to a dedicated server, or to the last worker if no node is free."""
     strategy = parse("parameter_server")
     try:
-        place = Placement(predict.ask.cluster, ranks, strategy.roles(ranks).services)
+        placement = Placement(predict.request.cluster, ranks, strategy.roles(ranks).services)
     except PlacementError:
-        place = Placement(predict.ask.cluster, ranks)
-    return place.rate(0, place.num_ranks - 1)
+        placement = Placement(predict.request.cluster, ranks)
+    return placement.bandwidth(0, placement.num_ranks - 1)
 
 
-def notes(predict: Predictor, best: Candidate, most: Candidate, tried: Sequence[BatchPlan]) -> Iterator[str]:
-    """All of them, in the order of the search.
+def plan_notes(
+    predict: Predictor, best: Candidate, best_with_all: Candidate, tried: Sequence[BatchPlan]
+) -> Iterator[str]:
+    """Yield all notes of a plan, in search order.
 
     Args:
-        most: the best with all workers.
-        tried: batches with as many workers as the best has.
+        best_with_all: Best candidate that uses all workers.
+        tried: Batch sizes tried at the world size of `best`.
     """
-    yield from _batch(predict, best, tried)
-    yield from _convolutions(best)
-    yield from _workers(best, most)
-    yield from _servers(predict, best)
-    yield from _learning(predict, best)
-    yield from _simulation(best)
-    yield from dict.fromkeys(best.closed.notes)
+    yield from _batch_notes(predict, best, tried)
+    yield from _convolution_notes(best)
+    yield from _worker_notes(best, best_with_all)
+    yield from _server_notes(predict, best)
+    yield from _convergence_notes(predict, best)
+    yield from _simulation_notes(best)
+    yield from dict.fromkeys(best.analytical.notes)
 
 
-def _batch(predict: Predictor, best: Candidate, tried: Sequence[BatchPlan]) -> Iterator[str]:
-    memory = tightest(best.closed)
-    room = f"{format_size(memory.total)} of {format_size(memory.limit)}" if memory.limit else format_size(memory.total)
-    each = f"batch: {best.closed.question.shares} for each worker need {room}"
-    if predict.ask.batch is not None:
-        yield f"{each}; the global batch was given"
+def _batch_notes(predict: Predictor, best: Candidate, tried: Sequence[BatchPlan]) -> Iterator[str]:
+    memory = tightest_rank_memory(best.analytical)
+    usage = f"{format_size(memory.total)} of {format_size(memory.limit)}" if memory.limit else format_size(memory.total)
+    prefix = f"batch: {best.analytical.spec.local_batch_text} for each worker need {usage}"
+    if predict.request.batch is not None:
+        yield f"{prefix}; the global batch was given"
         return
-    larger = next((one for one in tried if one.batch > best.batch), None)
+    larger = next((plan for plan in tried if plan.batch > best.batch), None)
     if larger is not None:
-        again = f" with activation_checkpoint={larger.checkpointing}" if larger.checkpointing else ""
-        yield f"{each}; {larger.samples}{again} fit too, with little or no gain in throughput"
+        recompute_text = f" with activation_checkpoint={larger.checkpointing}" if larger.checkpointing else ""
+        yield f"{prefix}; {larger.samples}{recompute_text} fit too, with little or no gain in throughput"
         return
-    size = next((size for size in sizes() if size * best.ranks > best.batch), None)
-    over = predict(best.strategy, best.ranks, size * best.ranks, best.checkpointing) if size else None
-    yield f"{each}; {size} do not fit ({format_size(tightest(over).total)})" if over else f"{each}; more were not tried"
+    size = next((size for size in candidate_batch_sizes() if size * best.ranks > best.batch), None)
+    oversized = predict(best.strategy, best.ranks, size * best.ranks, best.checkpointing) if size else None
+    yield (
+        f"{prefix}; {size} do not fit ({format_size(tightest_rank_memory(oversized).total)})"
+        if oversized
+        else f"{prefix}; more were not tried"
+    )
 
 
-def _convolutions(best: Candidate) -> Iterator[str]:
-    """What the memory that is left could be used for."""
-    question, memory = best.closed.question, tightest(best.closed)
-    layers = list(convolutions(question.workload, -(-best.batch // best.ranks)))
+def _convolution_notes(best: Candidate) -> Iterator[str]:
+    """Yield a note if the free memory would allow faster convolution algorithms."""
+    spec, memory = best.analytical.spec, tightest_rank_memory(best.analytical)
+    layers = list(iter_convolutions(spec.workload, -(-best.batch // best.ranks)))
     if not layers or memory.limit is None:
         return
-    device = question.place().device(memory.rank)
-    chosen = choose([conv_choices(one, device, question.model) for one in layers], memory.limit - memory.total)
-    plain = sum(conv_choices(one, device, question.model)[0].seconds for one in layers)
-    if chosen is None or not chosen.memory:
+    device = spec.placement().device(memory.rank)
+    solution = solve_knapsack(
+        [conv_choices(conv, device, spec.compute_model) for conv in layers], memory.limit - memory.total
+    )
+    gemm_time = sum(conv_choices(conv, device, spec.compute_model)[0].seconds for conv in layers)
+    if solution is None or not solution.memory:
         return
-    counts = Counter(choice.name for choice in chosen.choices)
-    told = ", ".join(f"{name} {count}" for name, count in counts.most_common())
+    counts = Counter(choice.name for choice in solution.choices)
+    text = ", ".join(f"{name} {count}" for name, count in counts.most_common())
     yield (
-        f"convolutions: faster algorithms fit into free memory ({told}; {format_size(chosen.memory)}), saving "
-        f"up to {format_time(plain - chosen.seconds)} in forward; an estimate, not included in the times here"
+        f"convolutions: faster algorithms fit into free memory ({text}; {format_size(solution.memory)}), saving "
+        f"up to {format_time(gemm_time - solution.seconds)} in forward; an estimate, not included in the times here"
     )
 
 
-def _workers(best: Candidate, most: Candidate) -> Iterator[str]:
-    if best.ranks < most.ranks:
+def _worker_notes(best: Candidate, best_with_all: Candidate) -> Iterator[str]:
+    if best.ranks < best_with_all.ranks:
         yield (
-            f"workers: {best.ranks} of {most.ranks}; with all of them {most.strategy} is best, at "
-            f"{most.closed.efficiency:.0%} efficiency "
-            f"and {number(most.closed.throughput)} samples per second instead of {number(best.closed.throughput)}"
+            f"workers: {best.ranks} of {best_with_all.ranks}; with all of them {best_with_all.strategy} is best, at "
+            f"{best_with_all.analytical.efficiency:.0%} efficiency "
+            f"and {format_number(best_with_all.analytical.throughput)} samples per second instead of {format_number(best.analytical.throughput)}"
         )
     if best.ranks == 1:
         return
-    share = overhead(best.closed)
-    told = f"workers: {best.closed.efficiency:.0%} efficiency with {best.ranks}"
-    if share > 0:
-        twice = lemmas.efficiency(2 * best.ranks, share) / lemmas.efficiency(best.ranks, share)
-        told += (
-            f"; twice as many on the same batch would have {twice:.0%} of that efficiency (lemma 1, R = {share:.2g})"
+    ratio = overhead_ratio(best.analytical)
+    text = f"workers: {best.analytical.efficiency:.0%} efficiency with {best.ranks}"
+    if ratio > 0:
+        twice = lemmas.efficiency(2 * best.ranks, ratio) / lemmas.efficiency(best.ranks, ratio)
+        text += (
+            f"; twice as many on the same batch would have {twice:.0%} of that efficiency (lemma 1, R = {ratio:.2g})"
         )
-    yield told
+    yield text
 
 
-def _servers(predict: Predictor, best: Candidate) -> Iterator[str]:
+def _server_notes(predict: Predictor, best: Candidate) -> Iterator[str]:
     if best.ranks == 1:
         return
-    count = servers(predict, best.ranks, best.batch, best.checkpointing)
+    count = required_servers(predict, best.ranks, best.batch, best.checkpointing)
     if count is None:
         return
-    size, rate = predict.ask.workload.gradient_bytes, _server_rate(predict, best.ranks)
-    more = "; more than there are workers: the network is too slow for servers" if count > best.ranks else ""
+    size, bandwidth = predict.request.workload.gradient_bytes, _server_bandwidth(predict, best.ranks)
+    warning = "; more than there are workers: the network is too slow for servers" if count > best.ranks else ""
     yield (
         f"servers: hiding the traffic of {best.ranks} workers ({format_size(size)} each way) behind "
-        f"{format_time(best.closed.compute)} of compute takes {count} servers at {format_rate(rate)} (lemma 2){more}"
+        f"{format_time(best.analytical.compute)} of compute takes {count} servers at {format_bandwidth(bandwidth)} (lemma 2){warning}"
     )
 
 
-def _learning(predict: Predictor, best: Candidate) -> Iterator[str]:
-    if best.steps_factor != 1.0 or predict.ask.statistics:
-        assert predict.ask.statistics is not None, "a factor is measured"
-        yield f"learning: {predict.ask.statistics.origin}"
-    if predict.ask.batch is None:
+def _convergence_notes(predict: Predictor, best: Candidate) -> Iterator[str]:
+    if best.steps_factor != 1.0 or predict.request.statistics:
+        assert predict.request.statistics is not None, "a factor is measured"
+        yield f"learning: {predict.request.statistics.origin}"
+    if predict.request.batch is None:
         yield "learning: the plan ignores how the batch size changes the number of steps; set it with --batch"
 
 
-def _simulation(best: Candidate) -> Iterator[str]:
-    if best.confirmed is None:
+def _simulation_notes(best: Candidate) -> Iterator[str]:
+    if best.simulated is None:
         return
-    if not best.whole:
-        messages, some = best.closed.messages_per_rank * best.ranks, best.confirmed.question
-        passes = [accumulation_steps(strategy) or 1 for strategy in (some.strategy, best.strategy)]
-        fewer = f", and {passes[0]} of {passes[1]} passes" if passes[0] < passes[1] else ""
+    if not best.fully_simulated:
+        messages, simulated_spec = best.analytical.messages_per_rank * best.ranks, best.simulated.spec
+        microbatch_counts = [accumulation_steps(strategy) or 1 for strategy in (simulated_spec.strategy, best.strategy)]
+        fewer = (
+            f", and {microbatch_counts[0]} of {microbatch_counts[1]} passes"
+            if microbatch_counts[0] < microbatch_counts[1]
+            else ""
+        )
         yield (
-            f"simulated with {some.ranks} of {best.ranks} workers{fewer}: a full step has {messages:,.0f} "
+            f"simulated with {simulated_spec.ranks} of {best.ranks} workers{fewer}: a full step has {messages:,.0f} "
             "messages. The command below simulates all of them, which may take long; `geartrain predict` with the same "
             "arguments takes seconds"
         )
-    if abs(best.correction - 1) > _OFF:
+    if abs(best.correction - 1) > _MIN_REPORTED_ERROR:
         yield f"simulation: a step takes {best.correction:.3g} times as long as the analytical model predicts"

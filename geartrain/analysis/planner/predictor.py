@@ -1,49 +1,51 @@
-"""Predictions for a plan: each asked once, and why there is none kept where a question cannot be."""
+"""Cached predictions for the planner, with the reason for each rejected configuration."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from geartrain.analysis.planner.ask import AS_GIVEN, Ask
-from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING, PlanRequest
+from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.common.errors import ConfigurationError
 from geartrain.training.core.strategy import Strategy
 
-Told = Callable[[str], None]
+ProgressFn = Callable[[str], None]
 
 
 class Predictor:
-    """Answers by closed form and remembers.
+    """Computes and caches analytical predictions for one plan request.
 
     Args:
-        ask: what is planned.
-        told: is told what is predicted, before it is.
+        request: The plan request.
+        progress: Receives a message before each new prediction.
 
     Attributes:
-        rejected: candidate -> why there is no prediction of it.
+        rejected: Rejection reason by candidate.
     """
 
-    def __init__(self, ask: Ask, told: Told = lambda what: None) -> None:
-        self.ask, self._told = ask, told
-        self._known: dict[tuple[Strategy, int, int, str], Prediction | None] = {}
+    def __init__(self, request: PlanRequest, progress: ProgressFn = lambda message: None) -> None:
+        self.request, self._progress = request, progress
+        self._cache: dict[tuple[Strategy, int, int, str], Prediction | None] = {}
         self.rejected: dict[str, str] = {}
 
-    def __call__(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = AS_GIVEN) -> Prediction | None:
-        """What a step takes; None where there can be none."""
+    def __call__(
+        self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
+    ) -> Prediction | None:
+        """Return the predicted step cost, or None if the configuration is invalid."""
         key = (strategy, ranks, batch, checkpointing)
-        if key not in self._known:
-            self._known[key] = self._predict(*key)
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._predict(*key)
+        return self._cache[key]
 
     def reject(self, candidate: object, reason: str) -> None:
-        """Remember why something does not compete; the first reason counts."""
+        """Record why a candidate is excluded. Only the first reason is kept."""
         self.rejected.setdefault(str(candidate), reason)
 
     def _predict(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str) -> Prediction | None:
-        self._told(f"{strategy} with {ranks} worker(s) and {batch} samples")
+        self._progress(f"{strategy} with {ranks} worker(s) and {batch} samples")
         try:
-            return predict(self.ask.question(strategy, ranks, batch, checkpointing))
+            return predict(self.request.run_spec(strategy, ranks, batch, checkpointing))
         except ConfigurationError as error:
             self.reject(strategy, str(error).splitlines()[0])
             return None

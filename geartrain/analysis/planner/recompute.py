@@ -1,10 +1,10 @@
-"""Which blocks of a model to compute again in backward, so that a batch fits and least time is lost.
+"""Select blocks for activation checkpointing so that a batch fits at the lowest cost in time.
 
-    keep        T = 0                             M = what the block's layers keep for backward
+    keep        T = 0                             M = the block's saved activations
     recompute   T = the block's forward pass      M = its input
 
-The programme of `geartrain.analysis.planner.knapsack` over blocks. Beside the sum there is one block at a time that is computed
-again and lives in full: the largest one is taken off the budget, and a little for what nobody has counted.
+This is the integer program of `geartrain.analysis.planner.knapsack`, applied to blocks. One block at a time is fully
+materialized during recomputation, so the largest block and some headroom are subtracted from the budget.
 """
 
 from __future__ import annotations
@@ -12,76 +12,85 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from geartrain.analysis.planner.knapsack import Choice, choose
+from geartrain.analysis.planner.knapsack import LayerChoice, solve_knapsack
 from geartrain.analysis.predict.memory import RankMemory
 from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ComputeModel, step_times
-from geartrain.perf.workload.choices import blocks, input_bytes
 from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import checkpointable_blocks, input_bytes
 
-SPARE = 0.02
-"""Share of the memory that the programme leaves free: for what methods hold beside, and allocators lose. Chosen."""
+MEMORY_HEADROOM = 0.02
+"""Fraction of memory reserved for strategy buffers and allocator overhead; chosen."""
 
 RECOMPUTE = "recompute"
 
 
 def recompute_choices(
-    workload: Workload, samples: int, device: Device, model: ComputeModel
-) -> list[tuple[Choice, Choice]]:
-    """To keep and to recompute, for each block."""
-    forward = step_times(workload, device, samples, model).forward
-    found = []
-    for block in blocks(workload):
+    workload: Workload, samples: int, device: Device, compute_model: ComputeModel
+) -> list[tuple[LayerChoice, LayerChoice]]:
+    """Return the (keep, recompute) choices of each block."""
+    forward = step_times(workload, device, samples, compute_model).forward
+    choices = []
+    for block in checkpointable_blocks(workload):
         layers = workload.layers[block.start : block.stop]
-        held = round(samples * sum(layer.activation for layer in layers))
-        again = sum(forward[block.start : block.stop])
-        found.append((Choice("keep", 0.0, held), Choice(RECOMPUTE, again, round(samples * input_bytes(layers[0])))))
-    return found
+        activation_bytes = round(samples * sum(layer.activation for layer in layers))
+        recompute_time = sum(forward[block.start : block.stop])
+        choices.append(
+            (
+                LayerChoice("keep", 0.0, activation_bytes),
+                LayerChoice(RECOMPUTE, recompute_time, round(samples * input_bytes(layers[0]))),
+            )
+        )
+    return choices
 
 
-def to_recompute(
-    workload: Workload, samples: int, device: Device, model: ComputeModel, memory: RankMemory
+def select_recomputed_blocks(
+    workload: Workload, samples: int, device: Device, compute_model: ComputeModel, memory: RankMemory
 ) -> str | None:
-    """The blocks to compute again, as `checkpointing=` has them; None where no choice of them fits.
+    """Return the `activation_checkpoint` option value that makes the batch fit, or None if none does.
 
     Args:
-        memory: of a rank that keeps everything.
+        memory: Memory use of a rank without activation checkpointing.
     """
-    choices = recompute_choices(workload, samples, device, model)
+    choices = recompute_choices(workload, samples, device, compute_model)
     if not choices or memory.limit is None:
         return None
-    held = [keep.memory for keep, _ in choices]
-    budget = round(memory.limit * (1 - SPARE)) - (memory.total - sum(held)) - max(held)
-    chosen = choose(choices, budget)
+    activation_bytes = [keep.memory for keep, _ in choices]
+    budget = (
+        round(memory.limit * (1 - MEMORY_HEADROOM)) - (memory.total - sum(activation_bytes)) - max(activation_bytes)
+    )
+    chosen = solve_knapsack(choices, budget)
     if chosen is None:
         return None
-    return in_words(_first_of_their_kind(choices, chosen.choices), len(choices))
+    return format_block_ranges(_prefer_earliest_blocks(choices, chosen.choices), len(choices))
 
 
-def _first_of_their_kind(choices: Sequence[tuple[Choice, Choice]], chosen: Sequence[Choice]) -> list[int]:
-    """Places of the blocks to recompute; of blocks alike, the first ones, which backward comes to last."""
-    left = Counter(pair for pair, choice in zip(choices, chosen, strict=True) if choice.name == RECOMPUTE)
-    found = []
-    for place, pair in enumerate(choices):
-        if left[pair]:
-            left[pair] -= 1
-            found.append(place)
-    return found
+def _prefer_earliest_blocks(
+    choices: Sequence[tuple[LayerChoice, LayerChoice]], chosen: Sequence[LayerChoice]
+) -> list[int]:
+    """Return the block indices to recompute; among equal blocks the first, which backward reaches last."""
+    remaining = Counter(pair for pair, choice in zip(choices, chosen, strict=True) if choice.name == RECOMPUTE)
+    indices = []
+    for index, pair in enumerate(choices):
+        if remaining[pair]:
+            remaining[pair] -= 1
+            indices.append(index)
+    return indices
 
 
-def in_words(places: Sequence[int], count: int) -> str:
-    """Places of blocks as text: "0-11+20"; all of them are "blocks".
+def format_block_ranges(indices: Sequence[int], count: int) -> str:
+    """Format block indices as ranges such as "0-11+20", or as "blocks" if all are included.
 
     Args:
-        places: rising.
-        count: how many blocks there are.
+        indices: Block indices in increasing order.
+        count: Total number of blocks.
     """
-    if len(places) == count:
+    if len(indices) == count:
         return "blocks"
     runs: list[list[int]] = []
-    for place in places:
-        if runs and runs[-1][-1] == place - 1:
-            runs[-1][1:] = [place]
+    for index in indices:
+        if runs and runs[-1][-1] == index - 1:
+            runs[-1][1:] = [index]
         else:
-            runs.append([place])
+            runs.append([index])
     return "+".join("-".join(map(str, run)) for run in runs)

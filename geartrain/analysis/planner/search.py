@@ -1,234 +1,276 @@
-"""The search for a plan: batch, then workers, then methods and their settings; the best few are simulated.
+"""Search for a plan: batch size, then workers, then strategies and options; simulate the top few.
 
-    batch     of synchronous training: the smallest that fits and is close to the best throughput, with and without
-              blocks that are computed again; then the smallest that is close for the best method
-    workers   all of them, or as many as have the wanted efficiency, where lemma 1 says to begin; or fewer, if those are
-              as fast
-    methods   each that trains as synchronous does, from its defaults, one setting after another at its best value;
-              of servers, the number of lemma 2 and its neighbours; each method at every batch of the first step
-    best      by seconds per sample, times the steps that a method needs where they were measured; methods that change
-              what is learned are asked with all workers, too
+    batch        the smallest that fits with near-best synchronous throughput, with and without activation
+                 checkpointing; later reduced to the smallest near-best one for the winning strategy
+    workers      all, or as many as reach the minimum efficiency (starting from lemma 1), or fewer if as fast
+    strategies   those equivalent to synchronous training, tuned one option at a time at each shortlisted batch size;
+                 server counts are tried around that of lemma 2
+    ranking      seconds per sample, times the relative step count if measured; strategies that change
+                 convergence are also evaluated with all workers
 
-Source: Zou and others, 2017, arXiv 1709.06622, procedure of the planner; the search over methods is ours.
+Source: the planning procedure of Zou and others, 2017, arXiv 1709.06622. The search over strategies is ours.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from geartrain.analysis.planner import confirm, fit, lemmas, notes, space, why
-from geartrain.analysis.planner.ask import AS_GIVEN, Ask, Candidate, Plan
-from geartrain.analysis.planner.batch import CLOSE, BatchPlan, batch_plans, reference, tightest, worth_trying
-from geartrain.analysis.planner.predictor import Predictor, Told
+from geartrain.analysis.planner import confirm, explain, lemmas, notes, out_of_memory, search_space
+from geartrain.analysis.planner.batch_size import (
+    NEAR_BEST_FRACTION,
+    BatchPlan,
+    batch_plans,
+    reference_strategy,
+    shortlist_batches,
+    tightest_rank_memory,
+)
+from geartrain.analysis.planner.predictor import Predictor, ProgressFn
+from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING, Candidate, Plan, PlanRequest
 from geartrain.common.errors import ConfigurationError
-from geartrain.strategies import TABLE, parse
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Strategy
 
-_GAIN = 1.01
-"""Ratio of throughputs from which on more workers are worth having."""
-_MOST_SIMULATED = 16
-"""Workers up to which methods without a closed form are asked, each of which takes a simulation (chosen)."""
+_MIN_SPEEDUP = 1.01
+"""Minimum throughput ratio that justifies using more workers."""
+_MAX_SIMULATED_WORKERS = 16
+"""Largest world size for trying strategies that have no analytical model and need simulation; chosen."""
 
 
-def plan(ask: Ask, told: Told = lambda what: None) -> Plan:
-    """The best way to train; CannotFit where none has room in memory, ConfigurationError where none can be at all.
+def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan:
+    """Find the best training configuration for `request`.
 
     Args:
-        told: is told what is predicted or simulated next.
+        request: Workload, cluster and constraints.
+        progress: Receives a message before each prediction or simulation.
+
+    Raises:
+        CannotFit: If no configuration fits in memory.
+        ConfigurationError: If no configuration is valid.
     """
-    predict = Predictor(ask, told)
-    tried = batch_plans(predict, ask.ranks)
-    found = search(predict, ask.ranks, worth_trying(tried))
-    if not found:
-        raise fit.cannot_fit(predict)
-    most, ranks = found[0], _workers(predict, found[0])
-    if ranks != ask.ranks:
+    predict = Predictor(request, progress)
+    tried = batch_plans(predict, request.ranks)
+    candidates = search(predict, request.ranks, shortlist_batches(tried))
+    if not candidates:
+        raise out_of_memory.no_plan_error(predict)
+    best_with_all, ranks = candidates[0], _choose_num_workers(predict, candidates[0])
+    if ranks != request.ranks:
         tried = batch_plans(predict, ranks)
-        found = search(predict, ranks, worth_trying(tried))
-    found = _with_smaller_batch(predict, found, tried)
-    changed = [*_changed(predict, found[0]), *(_changed(predict, most) if ranks != ask.ranks else ())]
-    measured = [one for one in changed if str(one.strategy) in _factors(ask)]
-    ranked = sorted([*found, *_each_once(measured)], key=lambda one: one.score)
-    ranked = confirm.confirmed(ranked, predict, told)
+        candidates = search(predict, ranks, shortlist_batches(tried))
+    candidates = _with_smaller_batch(predict, candidates, tried)
+    inexact = [
+        *_inexact_candidates(predict, candidates[0]),
+        *(_inexact_candidates(predict, best_with_all) if ranks != request.ranks else ()),
+    ]
+    measured = [candidate for candidate in inexact if str(candidate.strategy) in _step_factors(request)]
+    ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.score)
+    ranked = confirm.rerank_by_simulation(ranked, predict, progress)
     best = ranked[0]
-    faster, slower = _unmeasured([one for one in changed if one not in measured], best)
+    faster, slower = _split_faster_slower([candidate for candidate in inexact if candidate not in measured], best)
     return Plan(
-        ask=ask,
+        request=request,
         best=best,
         runners_up=tuple(ranked[1:]),
         faster=tuple(faster),
         slower=tuple(slower),
-        why=tuple(why.lost(best, one) for one in ranked[1:]),
+        explanations=tuple(explain.explain_slowdown(best, candidate) for candidate in ranked[1:]),
         rejected=tuple(predict.rejected.items()),
-        notes=tuple(notes.notes(predict, best, most, tried)),
+        notes=tuple(notes.plan_notes(predict, best, best_with_all, tried)),
     )
 
 
 def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list[Candidate]:
-    """The best candidate of each method that trains as synchronous does, the best first; only those that fit."""
-    for name, reason in space.incomparable().items():
+    """Return the best fitting candidate of each strategy equivalent to synchronous training, best first."""
+    for name, reason in search_space.incomparable_strategies().items():
         predict.reject(name, reason)
-    places = [(one.batch, one.checkpointing) for one in batches] or _smallest(predict.ask, ranks)
-    return _search_at(predict, ranks, places)
+    batch_configs = [(batch_plan.batch, batch_plan.checkpointing) for batch_plan in batches] or _fallback_batches(
+        predict.request, ranks
+    )
+    return _search_at(predict, ranks, batch_configs)
 
 
-def _search_at(predict: Predictor, ranks: int, places: Sequence[tuple[int, str]]) -> list[Candidate]:
-    """`search` at (batch, checkpointing)."""
-    found = []
-    for start in space.starts(ranks, predict.ask.workload):
-        ways = (_refined(predict, start, ranks, *place) for place in places)
-        mine = [one for one in ways if one is not None]
-        if mine:
-            found.append(min(mine, key=lambda one: one.score))
-    return sorted(found, key=lambda one: one.score)
+def _search_at(predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]) -> list[Candidate]:
+    """Search all strategies at the given (batch size, checkpointing) pairs."""
+    candidates = []
+    for start in search_space.starting_strategies(ranks, predict.request.workload):
+        trials = (_tune_options(predict, start, ranks, *config) for config in batch_configs)
+        feasible = [candidate for candidate in trials if candidate is not None]
+        if feasible:
+            candidates.append(min(feasible, key=lambda candidate: candidate.score))
+    return sorted(candidates, key=lambda candidate: candidate.score)
 
 
-def _with_smaller_batch(predict: Predictor, found: list[Candidate], tried: Sequence[BatchPlan]) -> list[Candidate]:
-    """All again with the smallest batch at which the best method comes close to what it reaches, if that is smaller."""
-    best = found[0]
-    for one in tried:
-        if one.batch >= best.batch:
+def _with_smaller_batch(predict: Predictor, candidates: list[Candidate], tried: Sequence[BatchPlan]) -> list[Candidate]:
+    """Repeat the search at a smaller batch size if the best strategy is nearly as fast there."""
+    best = candidates[0]
+    for batch_plan in tried:
+        if batch_plan.batch >= best.batch:
             break
-        smaller = _refined(predict, best.strategy, best.ranks, one.batch, one.checkpointing)
-        if smaller is None or smaller.closed.efficiency < min(predict.ask.efficiency, best.closed.efficiency):
+        smaller = _tune_options(predict, best.strategy, best.ranks, batch_plan.batch, batch_plan.checkpointing)
+        if smaller is None or smaller.analytical.efficiency < min(
+            predict.request.min_efficiency, best.analytical.efficiency
+        ):
             continue
-        if smaller.closed.throughput >= CLOSE * best.closed.throughput:
-            return _search_at(predict, best.ranks, [(one.batch, one.checkpointing)])
-    return found
+        if smaller.analytical.throughput >= NEAR_BEST_FRACTION * best.analytical.throughput:
+            return _search_at(predict, best.ranks, [(batch_plan.batch, batch_plan.checkpointing)])
+    return candidates
 
 
-def _smallest(ask: Ask, ranks: int) -> list[tuple[int, str]]:
-    """Where synchronous training does not fit: one sample for each worker, or the batch that was given."""
-    return [(ask.batch or ranks, checkpointing) for checkpointing in (AS_GIVEN, *(["blocks"] if ask.recompute else []))]
+def _fallback_batches(request: PlanRequest, ranks: int) -> list[tuple[int, str]]:
+    """Return the batches to try if synchronous training does not fit: the given or the smallest one."""
+    return [
+        (request.batch or ranks, checkpointing)
+        for checkpointing in (DEFAULT_CHECKPOINTING, *(["blocks"] if request.allow_recompute else []))
+    ]
 
 
-def _refined(predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str) -> Candidate | None:
-    """A method with one setting after another at its best value; None where nothing of it fits."""
-    best = _candidate(predict, start, ranks, batch, checkpointing)
-    for setting, values in space.searched(start):
-        if setting == "servers":
-            values = _servers(predict, ranks, batch, checkpointing)
-        tried = _neighbours(predict, best.strategy if best else start, setting, values)
-        ways = [_candidate(predict, one, ranks, batch, checkpointing) for one in tried if space.takes(one, ranks)]
-        fitting = [one for one in (best, *ways) if one is not None]
-        best = min(fitting, key=lambda one: one.score, default=None)
+def _tune_options(predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str) -> Candidate | None:
+    """Tune a strategy one option at a time. Return None if no variant fits."""
+    best = _evaluate(predict, start, ranks, batch, checkpointing)
+    for option, values in search_space.searchable_options(start):
+        if option == "servers":
+            values = _server_counts(predict, ranks, batch, checkpointing)
+        tried = _valid_variants(predict, best.strategy if best else start, option, values)
+        trials = [
+            _evaluate(predict, candidate, ranks, batch, checkpointing)
+            for candidate in tried
+            if search_space.supports_world_size(candidate, ranks)
+        ]
+        fitting = [candidate for candidate in (best, *trials) if candidate is not None]
+        best = min(fitting, key=lambda candidate: candidate.score, default=None)
     return best
 
 
-def _neighbours(predict: Predictor, strategy: Strategy, setting: str, values: Sequence[str]) -> Iterator[Strategy]:
+def _valid_variants(predict: Predictor, strategy: Strategy, option: str, values: Sequence[str]) -> Iterator[Strategy]:
     for value in values:
         try:
-            yield from space.neighbours(strategy, setting, [value])
+            yield from search_space.option_variants(strategy, option, [value])
         except ConfigurationError as error:
-            predict.reject(f"{strategy} with {setting}={value}", str(error).splitlines()[0])
+            predict.reject(f"{strategy} with {option}={value}", str(error).splitlines()[0])
 
 
-def _servers(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
-    """Numbers of servers: that of lemma 2, its neighbours, one, and one beside each worker."""
-    bound = notes.servers(predict, ranks, batch, checkpointing)
+def _server_counts(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
+    """Return the server counts to try: lemma 2's count plus or minus 1, one, and one per worker."""
+    bound = notes.required_servers(predict, ranks, batch, checkpointing)
     counts = {1, ranks, *((bound - 1, bound, bound + 1) if bound else ())}
     return [str(count) for count in sorted(counts) if 1 <= count <= 2 * ranks]
 
 
-def _candidate(
+def _evaluate(
     predict: Predictor, strategy: Strategy, ranks: int, batch: int, checkpointing: str, factor: float = 1.0
 ) -> Candidate | None:
-    """A candidate, if it can be and fits."""
+    """Return a candidate, adding micro-batches if needed to fit; None if it is invalid or too large."""
     prediction = predict(strategy, ranks, batch, checkpointing)
     if prediction is None:
         return None
-    if ranks > 1 and not prediction.busiest:
+    if ranks > 1 and not prediction.max_bytes_sent:
         predict.reject(strategy, "its workers exchange nothing here: all would do the same work")
         return None
     if not prediction.fits:
-        if smaller := space.with_more_passes(strategy, ranks, batch, fit.passes(prediction)):
-            return _candidate(predict, smaller, ranks, batch, checkpointing, factor)
-        predict.reject(strategy, fit.needs(tightest(prediction)))
+        if smaller := search_space.with_more_microbatches(
+            strategy, ranks, batch, out_of_memory.required_accumulation_factor(prediction)
+        ):
+            return _evaluate(predict, smaller, ranks, batch, checkpointing, factor)
+        predict.reject(strategy, out_of_memory.describe_shortage(tightest_rank_memory(prediction)))
         return None
-    return Candidate(closed=prediction, checkpointing=checkpointing, steps_factor=factor)
+    return Candidate(analytical=prediction, checkpointing=checkpointing, steps_factor=factor)
 
 
-def _workers(predict: Predictor, best: Candidate) -> int:
-    """How many workers to take, by what the best method has with all of them."""
-    ask = predict.ask
-    if ask.efficiency and best.closed.efficiency < ask.efficiency:
-        return _efficient(predict, best)
-    throughput = {best.ranks: best.closed.throughput}
-    for count in _fewer(ask):
-        # The best method of many workers may not be that of few: a pipeline that leaves most of them idle, for example.
-        ways = (_with_workers(predict, best, count, strategy) for strategy in (best.strategy, reference(count)))
-        throughput[count] = max((one.closed.throughput for one in ways if one is not None), default=0.0)
+def _choose_num_workers(predict: Predictor, best: Candidate) -> int:
+    """Choose the number of workers, given the best candidate that uses all of them."""
+    request = predict.request
+    if request.min_efficiency and best.analytical.efficiency < request.min_efficiency:
+        return _max_efficient_workers(predict, best)
+    throughput = {best.ranks: best.analytical.throughput}
+    for count in _smaller_world_sizes(request):
+        # The best strategy for many workers may be poor for few, such as a pipeline that leaves most of them idle.
+        trials = (
+            _with_workers(predict, best, count, strategy) for strategy in (best.strategy, reference_strategy(count))
+        )
+        throughput[count] = max(
+            (candidate.analytical.throughput for candidate in trials if candidate is not None), default=0.0
+        )
     fastest = max(throughput.values())
-    return min(count for count, found in throughput.items() if found * _GAIN >= fastest)
+    return min(count for count, value in throughput.items() if value * _MIN_SPEEDUP >= fastest)
 
 
-def _efficient(predict: Predictor, best: Candidate) -> int:
-    """The most workers with the wanted efficiency, among lemma 1's number, its neighbours and powers of two."""
-    ask = predict.ask
-    guess = lemmas.devices_for(ask.efficiency, notes.overhead(best.closed), best.ranks)
-    counts = {1, guess - 1, guess, guess + 1, *_fewer(ask)}
-    for count in sorted((count for count in counts if 1 <= count < ask.ranks), reverse=True):
-        found = _with_workers(predict, best, count, best.strategy)
-        if found is not None and found.closed.efficiency >= ask.efficiency:
+def _max_efficient_workers(predict: Predictor, best: Candidate) -> int:
+    """Return the most workers that are efficient enough, trying powers of two and counts near lemma 1's."""
+    request = predict.request
+    guess = lemmas.max_efficient_devices(request.min_efficiency, notes.overhead_ratio(best.analytical), best.ranks)
+    counts = {1, guess - 1, guess, guess + 1, *_smaller_world_sizes(request)}
+    for count in sorted((count for count in counts if 1 <= count < request.ranks), reverse=True):
+        candidate = _with_workers(predict, best, count, best.strategy)
+        if candidate is not None and candidate.analytical.efficiency >= request.min_efficiency:
             return count
     raise ConfigurationError(
-        f"{best.ranks} workers are {best.closed.efficiency:.0%} efficient at most, and what fewer would need for "
-        f"{ask.efficiency:.0%} does not fit: ask for less efficiency"
+        f"{best.ranks} workers are {best.analytical.efficiency:.0%} efficient at most, and what fewer would need for "
+        f"{request.min_efficiency:.0%} does not fit: ask for less efficiency"
     )
 
 
 def _with_workers(predict: Predictor, best: Candidate, ranks: int, strategy: Strategy) -> Candidate | None:
-    """A method with fewer workers than the candidate: with a batch of its own each keeps its samples."""
-    ask = predict.ask
-    batch = ask.batch or best.batch * ranks // best.ranks
-    strategy = strategy if ranks > 1 else reference(1)
-    return _candidate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
+    """Evaluate `strategy` on fewer workers, keeping the local batch size unless the global one is fixed."""
+    request = predict.request
+    batch = request.batch or best.batch * ranks // best.ranks
+    strategy = strategy if ranks > 1 else reference_strategy(1)
+    return _evaluate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
 
 
-def _fewer(ask: Ask) -> list[int]:
+def _smaller_world_sizes(request: PlanRequest) -> list[int]:
     """Powers of two below the number of workers."""
-    return [2**power for power in range(ask.ranks.bit_length()) if 2**power < ask.ranks]
+    return [2**power for power in range(request.ranks.bit_length()) if 2**power < request.ranks]
 
 
-def _factors(ask: Ask) -> dict[str, float]:
-    return dict(ask.statistics.factors) if ask.statistics else {}
+def _step_factors(request: PlanRequest) -> dict[str, float]:
+    return dict(request.statistics.factors) if request.statistics else {}
 
 
-def _changed(predict: Predictor, best: Candidate) -> list[Candidate]:
-    """The methods that change what is learned, where one of the others stands: as measured, or at defaults."""
-    factors = _factors(predict.ask)
+def _inexact_candidates(predict: Predictor, best: Candidate) -> list[Candidate]:
+    """Evaluate convergence-changing strategies at the size of `best`, with measured or default options."""
+    factors = _step_factors(predict.request)
     names = {text: text.partition(":")[0] for text in factors}
-    known = [text for text, name in names.items() if name in space.changes_learning()]
-    for text in (text for text, name in names.items() if name not in TABLE):
+    known = [text for text, name in names.items() if name in search_space.inexact_strategies()]
+    for text in (text for text, name in names.items() if name not in STRATEGY_REGISTRY):
         predict.reject(text, "it is not one of geartrain's own, and a grid keeps no more of it than its name")
-    texts = dict.fromkeys([*known, *space.changes_learning()]) if best.ranks > 1 else {}
-    if predict.ask.statistics:
-        for text, steps in predict.ask.statistics.unreached.items():
+    texts = dict.fromkeys([*known, *search_space.inexact_strategies()]) if best.ranks > 1 else {}
+    if predict.request.statistics:
+        for text, steps in predict.request.statistics.unreached.items():
             predict.reject(text, f"it did not reach the target within {steps} steps")
             texts.pop(text, None)
-    for text in [text for text in texts if text not in known and best.ranks > _MOST_SIMULATED]:
-        if not parse(text).has_closed_form:
+    for text in [text for text in texts if text not in known and best.ranks > _MAX_SIMULATED_WORKERS]:
+        if not parse(text).has_analytical_model:
             predict.reject(text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that")
             del texts[text]
-    found = (
-        _candidate(predict, parse(text), best.ranks, best.batch, best.checkpointing, factors.get(text, 1.0))
+    candidates = (
+        _evaluate(predict, parse(text), best.ranks, best.batch, best.checkpointing, factors.get(text, 1.0))
         for text in texts
     )
-    wanted = predict.ask.efficiency
-    return [one for one in found if one is not None and (not wanted or one.closed.efficiency >= wanted)]
+    min_efficiency = predict.request.min_efficiency
+    return [
+        candidate
+        for candidate in candidates
+        if candidate is not None and (not min_efficiency or candidate.analytical.efficiency >= min_efficiency)
+    ]
 
 
-def _unmeasured(unknown: Sequence[Candidate], best: Candidate) -> tuple[list[Candidate], list[Candidate]]:
-    """Methods whose number of steps is unknown: those with less time for a sample, and the others with most workers."""
-    faster = [one for one in _each_once(unknown) if one.score * _GAIN < best.score]
-    known, most = {str(one.strategy) for one in faster}, max((one.ranks for one in unknown), default=0)
-    slower = [one for one in unknown if one.ranks == most and str(one.strategy) not in known]
-    return faster, _each_once(slower)
+def _split_faster_slower(unknown: Sequence[Candidate], best: Candidate) -> tuple[list[Candidate], list[Candidate]]:
+    """Split candidates into those faster per sample than `best` and the rest at the largest world size."""
+    faster = [candidate for candidate in _best_per_strategy(unknown) if candidate.score * _MIN_SPEEDUP < best.score]
+    faster_names, max_ranks = (
+        {str(candidate.strategy) for candidate in faster},
+        max((candidate.ranks for candidate in unknown), default=0),
+    )
+    slower = [
+        candidate
+        for candidate in unknown
+        if candidate.ranks == max_ranks and str(candidate.strategy) not in faster_names
+    ]
+    return faster, _best_per_strategy(slower)
 
 
-def _each_once(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """The best first; of a strategy with several numbers of workers, the best one."""
-    found = dict[str, Candidate]()
-    for one in sorted(candidates, key=lambda one: one.score):
-        found.setdefault(str(one.strategy), one)
-    return list(found.values())
+def _best_per_strategy(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Return the best candidate of each strategy, best first."""
+    by_strategy = dict[str, Candidate]()
+    for candidate in sorted(candidates, key=lambda candidate: candidate.score):
+        by_strategy.setdefault(str(candidate.strategy), candidate)
+    return list(by_strategy.values())

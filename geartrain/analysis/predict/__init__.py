@@ -1,1 +1,1 @@
-"""What a step of a training run will take: by closed form in milliseconds, or simulated on shapes."""
+"""Predict the cost of a training step, analytically in milliseconds or by simulation on meta tensors."""

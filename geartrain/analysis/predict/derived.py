@@ -1,53 +1,51 @@
-"""What follows from the parts of a step: throughput, MFU, efficiency, energy and money."""
+"""Metrics derived from the step time: MFU, energy and price."""
 
 from __future__ import annotations
 
-from geartrain.analysis.predict.question import Question
-from geartrain.common.errors import UnknownName
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.common.errors import UnknownNameError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH
 
 
-def beside(question: Question, place: Placement, hidden: float) -> float:
-    """Seconds that a step takes beyond its work and its exposed communication, where they were measured; else 0.
+def step_overhead(spec: RunSpec, placement: Placement, hidden: float) -> float:
+    """Return the measured seconds per step beyond compute and exposed communication; 0 if unmeasured.
 
-    steals * hidden communication + what the training loop takes around its work
+    overlap slowdown * hidden communication + training loop overhead
     """
-    return place.steals * hidden + question.model.loop
+    return placement.overlap_slowdown * hidden + spec.compute_model.loop_overhead
 
 
-def mfu(question: Question, place: Placement, step_time: float) -> float | None:
-    """Model FLOP utilisation: FLOP of the model per second over the peak of all workers' devices.
+def mfu(spec: RunSpec, placement: Placement, step_time: float) -> float | None:
+    """Return the model FLOPs utilization (MFU), or None if a device has no peak for the dtype.
 
-        model_flop * batch / (sum of the workers' peaks for the workload's type * step_time)
-
-    None where a device gives no peak for that type.
+    model_flop * batch / (sum of the workers' peak FLOP/s for the workload's dtype * step_time)
     """
     try:
-        peak = sum(place.device(rank).flops_of(question.workload.dtype) for rank in range(place.num_workers))
-    except UnknownName:
+        peak = sum(placement.device(rank).flops_of(spec.workload.dtype) for rank in range(placement.num_workers))
+    except UnknownNameError:
         return None
-    return question.workload.model_flop * question.batch / (peak * step_time) if step_time else None
+    return spec.workload.model_flop * spec.batch / (peak * step_time) if step_time else None
 
 
 def energy(
-    place: Placement, step_time: float, computing: float, exposed: float
+    placement: Placement, step_time: float, computing: float, exposed: float
 ) -> tuple[float | None, tuple[str, ...]]:
-    """Joules of a step on all nodes that the run uses, and what a reader must know; None where no power is given.
+    """Return the joules per step of all used nodes, and caveats. The energy is None if power is unknown.
 
         step_time * sum over nodes (power of the node + sum over its devices (busy * power + (1 - busy) * idle_power))
 
-    A worker's device is busy while it computes. Without an idle power it also draws its whole power while it stands
-    still in a collective, which is busy waiting on an accelerator, and nothing less is known of other idle times.
+    A worker's device is busy while it computes. Without an `idle_power` it is assumed to draw full power throughout: an
+    accelerator busy-waits in collectives, and no lower figure is known for other idle time.
 
     Args:
-        computing, exposed: seconds of the step in which a worker computes, and stands still for communication.
+        computing, exposed: Seconds per step that a worker computes, and blocks on communication.
     """
-    workers = {(place.node(rank), place.device_index(rank)) for rank in range(place.num_workers)}
+    workers = {(placement.node(rank), placement.device_index(rank)) for rank in range(placement.num_workers)}
     busy = min(1.0, computing / step_time) if step_time else 0.0
     joules, notes = 0.0, dict[str, None]()
-    for node in _nodes(place):
-        group, _ = place.cluster.node(node)
+    for node in _used_nodes(placement):
+        group, _ = placement.cluster.node(node)
         device = group.device
         if device.power is None:
             return None, ()
@@ -58,26 +56,28 @@ def energy(
             notes["a waiting device is counted at full power: the cluster file gives no `idle_power`"] = None
         watts = group.power or 0.0
         for index in range(group.devices_per_node):
-            share = busy if (node, index) in workers else 0.0
-            watts += share * device.power + (1 - share) * idle
+            utilization = busy if (node, index) in workers else 0.0
+            watts += utilization * device.power + (1 - utilization) * idle
         joules += step_time * watts
     return joules, tuple(notes)
 
 
-def dealt(question: Question, place: Placement) -> tuple[str, ...]:
-    """What a reader must know of shares that are not equal."""
-    if place.speeds is None:
+def batch_split_notes(spec: RunSpec, placement: Placement) -> tuple[str, ...]:
+    """Return a note if the batch is split unevenly by device speed."""
+    if placement.speeds is None:
         return ()
-    return (f"workers get {question.shares} each, in proportion to the speed of their devices (--batch-split speed)",)
+    return (
+        f"workers get {spec.local_batch_text} each, in proportion to the speed of their devices (--batch-split speed)",
+    )
 
 
-def price(place: Placement, step_time: float) -> float | None:
-    """USD of a step on all nodes that the run uses; None where one of them has no price."""
-    prices = [place.cluster.node(node)[0].price for node in _nodes(place)]
-    known = [one for one in prices if one is not None]
+def price(placement: Placement, step_time: float) -> float | None:
+    """Return the USD per step of all used nodes, or None if any has no price."""
+    prices = [placement.cluster.node(node)[0].price for node in _used_nodes(placement)]
+    known = [node_price for node_price in prices if node_price is not None]
     return step_time * sum(known) if len(known) == len(prices) else None
 
 
-def _nodes(place: Placement) -> list[int]:
+def _used_nodes(placement: Placement) -> list[int]:
     """The nodes that workers and services are on."""
-    return sorted(set(place.nodes) - {SWITCH})
+    return sorted(set(placement.nodes) - {SWITCH})

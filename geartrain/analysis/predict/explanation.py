@@ -1,21 +1,23 @@
-"""What bounds a step and what would help, as values; `geartrain.analysis.predict.words` finds them."""
+"""Data types that describe a step's bottleneck and possible improvements."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal
 
-Bound = Literal["compute", "memory traffic", "launches", "bandwidth", "latency", "wait", "bubble", "codec", "memory"]
+Bottleneck = Literal[
+    "compute", "memory traffic", "launches", "bandwidth", "latency", "wait", "bubble", "codec", "memory"
+]
 
 
 @dataclass(frozen=True)
-class Help:
-    """One change, and what it would be worth.
+class Improvement:
+    """A possible change to a run and its predicted benefit.
 
     Attributes:
-        change: in words.
-        step_time: seconds of a step with it.
-        gain: the share of the time of a sample that it saves.
+        change: Description of the change.
+        step_time: Seconds per step after the change.
+        gain: Fraction of the time per sample that it saves.
     """
 
     change: str
@@ -25,16 +27,16 @@ class Help:
 
 @dataclass(frozen=True)
 class Explanation:
-    """What bounds a step.
+    """The bottleneck of a training step and the changes that would speed it up.
 
     Attributes:
-        bound: by kind.
-        share: of the step that this kind takes; of "memory": what is needed over what there is.
-        sentence: in words.
-        helps: changes that shorten the time of a sample, the best first.
+        bound: Kind of bottleneck.
+        share: Its fraction of the step time. For "memory", the ratio of required to available bytes.
+        sentence: Human-readable summary.
+        helps: Changes that reduce the time per sample, best first.
     """
 
-    bound: Bound
+    bound: Bottleneck
     share: float
     sentence: str
-    helps: tuple[Help, ...]
+    helps: tuple[Improvement, ...]

@@ -1,4 +1,4 @@
-"""Memory of each rank: what a closed form says of it, and whether its device has room for it."""
+"""Predicted peak memory of each rank, and whether it fits on the device and host."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from dataclasses import dataclass, field, replace
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH
-from geartrain.perf.compute.hosts import host_share
+from geartrain.perf.compute.offload import host_share
 from geartrain.perf.step_cost import Cost
 
 
 @dataclass(frozen=True, kw_only=True)
 class RankMemory:
-    """The peak of one rank, in bytes.
+    """Peak memory of one rank, in bytes.
 
     Attributes:
-        rank, role: whose.
-        kinds: what it consists of.
-        total: their sum.
-        limit: the memory of its device; None for a service at the switch, which has none.
-        fits: there is room for it, also on the host.
-        host: what it has in the memory of its host, by kind.
-        host_limit: its share of that memory; None: unknown.
+        rank, role: The rank and its role.
+        kinds: Device memory by category.
+        total: Sum of `kinds`.
+        limit: Device capacity; None for a service on the switch, which has no device.
+        fits: Whether the rank fits in both device and host memory.
+        host: Host memory by category.
+        host_limit: This rank's share of host memory; None if unknown.
     """
 
     rank: int
@@ -36,40 +36,44 @@ class RankMemory:
 
     @property
     def shortage(self) -> tuple[int, int, str] | None:
-        """Bytes that are needed and that there are, and where, if they are too few."""
+        """(bytes needed, bytes available, location) if the rank does not fit, else None."""
         on_host = sum(self.host.values())
         if self.host_limit is not None and on_host > self.host_limit:
             return on_host, self.host_limit, "its share of the host"
         return None if self.limit is None or self.total <= self.limit else (self.total, self.limit, "its device")
 
 
-def rank_memory(cost: Cost, place: Placement) -> tuple[RankMemory, ...]:
-    """The memory of every worker, and of every service that the closed form has counted.
+def rank_memory(cost: Cost, placement: Placement) -> tuple[RankMemory, ...]:
+    """Return the peak memory of every worker and of every service that `cost` covers.
 
-    A closed form knows the worker that needs most: of the others, this is an upper bound.
+    Analytical models give the peak of the fullest worker, which is an upper bound for the others.
     """
-    workers = [_of(rank, cost.memory, place, cost.host) for rank in range(place.num_workers)]
-    services = [_of(place.num_workers + index, kinds, place) for index, kinds in enumerate(cost.services)]
+    workers = [_build_rank_memory(rank, cost.memory, placement, cost.host) for rank in range(placement.num_workers)]
+    services = [
+        _build_rank_memory(placement.num_workers + index, kinds, placement) for index, kinds in enumerate(cost.services)
+    ]
     return (*workers, *services)
 
 
-def fullest(memory: Iterable[RankMemory]) -> RankMemory:
-    """The rank that has least room left, as a share of what its device has."""
-    return max(memory, key=lambda one: one.total / one.limit if one.limit else 0.0)
+def fullest_rank(memory: Iterable[RankMemory]) -> RankMemory:
+    """Return the rank that uses the largest fraction of its device memory."""
+    return max(memory, key=lambda usage: usage.total / usage.limit if usage.limit else 0.0)
 
 
-def _of(rank: int, kinds: Mapping[str, int], place: Placement, host: Mapping[str, int] | None = None) -> RankMemory:
-    limit = None if place.node(rank) == SWITCH else place.device(rank).memory
+def _build_rank_memory(
+    rank: int, kinds: Mapping[str, int], placement: Placement, host: Mapping[str, int] | None = None
+) -> RankMemory:
+    limit = None if placement.node(rank) == SWITCH else placement.device(rank).memory
     total = sum(kinds.values())
-    room = host_share(place, rank).memory if host else None
-    found = RankMemory(
+    host_limit = host_share(placement, rank).memory if host else None
+    usage = RankMemory(
         rank=rank,
-        role=place.role(rank),
+        role=placement.role(rank),
         kinds=kinds,
         total=total,
         limit=limit,
         fits=True,
         host=host or {},
-        host_limit=room,
+        host_limit=host_limit,
     )
-    return replace(found, fits=found.shortage is None)
+    return replace(usage, fits=usage.shortage is None)

@@ -1,4 +1,4 @@
-"""`Prediction`: what a step takes by part, and what follows from it: throughput, MFU, memory, energy, money."""
+"""`Prediction`: a step-time breakdown with throughput, MFU, memory, energy and price."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from geartrain.analysis.predict.explanation import Explanation
-from geartrain.analysis.predict.memory import RankMemory, fullest
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.memory import RankMemory, fullest_rank
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.table import prediction_parts
-from geartrain.analysis.report.answer import Answer, Part, as_csv, plain_page
-from geartrain.perf.trace.files import readable
+from geartrain.analysis.report.result import DisplayItem, Result, as_csv, render_result_page
+from geartrain.perf.trace.files import pretty_json
 
-How = Literal["analytical model", "simulated"]
+Estimator = Literal["analytical model", "simulated"]
 
-_NUMBERS = (
+_RECORD_FIELDS = (
     "step_time",
     "compute",
     "exposed_communication",
@@ -32,39 +32,38 @@ _NUMBERS = (
     "energy",
     "price",
 )
-"""Attributes that stand in a record as they are."""
+"""Attributes that `records()` copies unchanged."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
-class Prediction(Answer):
-    """A step of a run, seen from the slowest worker. SI units.
+class Prediction(Result):
+    """The predicted cost of one training step on the slowest worker, in SI units.
 
     Attributes:
-        question: what was asked.
-        how: by which means it was answered.
-        step_time: seconds; the five that follow, and `codec`, add up to it.
-        compute: the worker's device computes.
-        exposed_communication: the worker stands still while bytes are in flight.
-        wait: it stands still for another rank.
-        bubble: it stands still because of the order of a pipeline.
-        codec: it encodes and decodes what is sent.
-        hidden_communication: communication beside computing.
-        bytes_per_rank, messages_per_rank: sent by a worker, the mean over all.
-        busiest: bytes sent by the rank, services included, that sends most.
-        memory: of each rank.
-        fits: all of them have room.
-        throughput: samples per second of all workers together.
-        mfu: operations of the model per second, as a share of the peak of all devices for the workload's type; None
-            where the cluster does not give that peak.
-        efficiency: throughput per worker over that of one worker alone with its share of the batch.
-        energy: joules per step; None where the cluster does not say what its devices draw.
-        price: USD per step; None where the cluster gives no price.
-        notes: what a reader must know.
-        explanation: what bounds the step and what would help; None where nobody asked for it.
+        spec: The run that was predicted.
+        estimator: Whether the analytical model or a simulation was used.
+        step_time: Seconds per step; the sum of the next five attributes.
+        compute: Time the device computes.
+        exposed_communication: Time blocked while data is in flight.
+        wait: Time blocked waiting for other ranks.
+        bubble: Idle time caused by the pipeline schedule.
+        codec: Time spent encoding and decoding messages.
+        hidden_communication: Communication time overlapped with compute.
+        bytes_per_rank, messages_per_rank: Mean traffic sent per worker.
+        max_bytes_sent: Bytes sent by the busiest rank, including service ranks.
+        memory: Peak memory of each rank.
+        fits: Whether all ranks fit in memory.
+        throughput: Total samples per second.
+        mfu: Model FLOPs utilization; None if the cluster gives no peak for the workload's dtype.
+        efficiency: Per-worker throughput relative to a single worker with the same local batch size.
+        energy: Joules per step; None if the cluster gives no power draw.
+        price: USD per step; None if the cluster gives no price.
+        notes: Caveats.
+        explanation: Bottleneck and possible improvements; None unless requested.
     """
 
-    question: Question
-    how: How
+    spec: RunSpec
+    estimator: Estimator
     step_time: float
     compute: float
     exposed_communication: float
@@ -74,7 +73,7 @@ class Prediction(Answer):
     hidden_communication: float
     bytes_per_rank: float
     messages_per_rank: float
-    busiest: float
+    max_bytes_sent: float
     memory: tuple[RankMemory, ...]
     fits: bool
     throughput: float
@@ -85,22 +84,22 @@ class Prediction(Answer):
     notes: tuple[str, ...] = ()
     explanation: Explanation | None = None
 
-    def parts(self) -> Iterator[Part]:
-        """The table of one row, what bounds the step, and what the columns mean."""
+    def display_items(self) -> Iterator[DisplayItem]:
+        """Yield a one-row table, the bottleneck and the column legend."""
         return prediction_parts([self])
 
     def records(self) -> list[dict[str, Any]]:
-        """One dictionary; `memory` and `memory_limit` are of the rank that has least room left."""
-        question, worst = self.question, fullest(self.memory)
+        """Return a list of one dict. `memory` and `memory_limit` refer to the fullest rank."""
+        spec, worst = self.spec, fullest_rank(self.memory)
         return [
             {
-                "workload": question.workload.name,
-                "strategy": str(question.strategy),
-                "cluster": question.cluster.name,
-                "workers": question.ranks,
-                "batch": question.batch,
-                "estimator": self.how,
-                **{name: getattr(self, name) for name in _NUMBERS},
+                "workload": spec.workload.name,
+                "strategy": str(spec.strategy),
+                "cluster": spec.cluster.name,
+                "workers": spec.ranks,
+                "batch": spec.batch,
+                "estimator": self.estimator,
+                **{name: getattr(self, name) for name in _RECORD_FIELDS},
                 "memory": worst.total,
                 "memory_limit": worst.limit,
                 "bound": self.explanation.bound if self.explanation else None,
@@ -108,22 +107,22 @@ class Prediction(Answer):
         ]
 
     def files(self) -> Mapping[str, bytes]:
-        return {"prediction.json": readable(self.as_json()), "prediction.csv": as_csv(self.records())}
+        return {"prediction.json": pretty_json(self.as_json()), "prediction.csv": as_csv(self.records())}
 
-    def page(self) -> str:
-        return plain_page(f"Prediction: {self.question}", self.parts())
+    def to_html(self) -> str:
+        return render_result_page(f"Prediction: {self.spec}", self.display_items())
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values under the keys of `geartrain predict --json`, without the explanation."""
-        question = self.question
+        """Return the entry that `geartrain predict --json` prints, without the explanation."""
+        spec = self.spec
         return {
-            "workload": question.workload.name,
-            "strategy": str(question.strategy),
-            "cluster": question.cluster.name,
-            "ranks": question.ranks,
-            "batch": question.batch,
-            "compute_model": str(question.model),
-            "estimator": self.how,
+            "workload": spec.workload.name,
+            "strategy": str(spec.strategy),
+            "cluster": spec.cluster.name,
+            "ranks": spec.ranks,
+            "batch": spec.batch,
+            "compute_model": str(spec.compute_model),
+            "estimator": self.estimator,
             "step_time": self.step_time,
             "compute": self.compute,
             "exposed_communication": self.exposed_communication,
@@ -133,11 +132,11 @@ class Prediction(Answer):
             "hidden_communication": self.hidden_communication,
             "bytes_sent_per_rank": self.bytes_per_rank,
             "messages_per_rank": self.messages_per_rank,
-            "busiest_rank_sends": self.busiest,
+            "busiest_rank_sends": self.max_bytes_sent,
             "throughput": self.throughput,
             "efficiency": self.efficiency,
             "mfu": self.mfu,
-            "memory": list(_alike(self.memory)),
+            "memory": list(_group_identical_ranks(self.memory)),
             "fits": self.fits,
             "energy": self.energy,
             "price": self.price,
@@ -145,16 +144,18 @@ class Prediction(Answer):
         }
 
 
-def _alike(memory: Iterable[RankMemory]) -> Iterable[dict[str, Any]]:
-    """Ranks in a row that need the same on the same devices, told once with their count."""
+def _group_identical_ranks(memory: Iterable[RankMemory]) -> Iterable[dict[str, Any]]:
+    """Merge consecutive ranks with identical memory use and limits into one entry with a count."""
     last: dict[str, Any] | None = None
-    for one in memory:
-        told = asdict(one)
-        if last is not None and all(last[key] == told[key] for key in ("role", "kinds", "limit", "host", "host_limit")):
+    for usage in memory:
+        entry = asdict(usage)
+        if last is not None and all(
+            last[key] == entry[key] for key in ("role", "kinds", "limit", "host", "host_limit")
+        ):
             last["count"] += 1
             continue
         if last is not None:
             yield last
-        last = {**told, "count": 1}
+        last = {**entry, "count": 1}
     if last is not None:
         yield last

@@ -1,54 +1,58 @@
-"""A prediction by simulation: the strategy itself goes through its motions on shapes, under the virtual clock."""
+"""Predict a step by running the strategy on meta tensors under a virtual clock."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
 from geartrain.analysis.predict import derived
-from geartrain.analysis.predict.closed import cost_of, efficiency
+from geartrain.analysis.predict.analytical import estimate_step_cost, scaling_efficiency
 from geartrain.analysis.predict.memory import rank_memory
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.means import WARM_UP, busiest, mean_step
-from geartrain.perf.trace.split import split
+from geartrain.perf.trace.means import WARMUP_STEPS, busiest_rank_bytes, mean_step
 from geartrain.perf.workload.spec import Workload
-from geartrain.training.core.strategy import check_shapes
-from geartrain.training.trainer import Training
+from geartrain.training.core.strategy import check_supports_meta
+from geartrain.training.trainer import Trainer
 
 
-def simulate(question: Question, steps: int = 3) -> Prediction:
-    """What a step takes, simulated on shapes; StrategyError where shapes do not say what a strategy sends.
+def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
+    """Predict a step by simulation on meta tensors.
 
-    Memory is the closed form's: there are no tensors that could be measured.
+    Memory comes from the analytical model, since there are no real tensors to measure.
 
     Args:
-        steps: the first warms up; more where a strategy repeats itself only after more.
+        spec: Run to predict.
+        steps: Steps to simulate, including one for warm-up. Extended to cover full cycles of the strategy.
+
+    Raises:
+        StrategyError: If the strategy's communication cannot be determined from shapes.
     """
-    check_shapes(question.strategy)
-    if question.strategy.needs.modules:
+    check_supports_meta(spec.strategy)
+    if spec.strategy.requirements.modules:
         raise StrategyError(
-            f"{question.strategy.name} splits a model into modules, and here are only the shapes of its tensors.\n"
+            f"{spec.strategy.name} splits a model into modules, and here are only the shapes of its tensors.\n"
             "  leave --simulate out: its analytical model goes through the plan event by event; or compare a --task"
         )
-    place = question.place()
-    first = WARM_UP + question.strategy.settles_after
-    record = run_shapes(question, first + _whole_cycles(steps - WARM_UP, question.strategy.cycle))
-    parts = split(record)
-    mean = mean_step(parts, first)
+    placement = spec.placement()
+    warmup = WARMUP_STEPS + spec.strategy.profiling_steps
+    record = run_on_meta(spec, warmup + _round_up_to_cycles(steps - WARMUP_STEPS, spec.strategy.cycle_steps))
+    breakdown = break_down_run(record)
+    mean = mean_step(breakdown, warmup)
     assert mean is not None, "a run that came to its end has steps"
-    cost = cost_of(question, place)
-    memory = rank_memory(cost, place)
-    more = derived.beside(question, place, mean.hidden_communication)
-    compute, step_time = mean.compute + more, mean.step_time + more
-    joules, notes = derived.energy(place, step_time, compute, mean.exposed_communication)
-    waits = ("the simulation has the bubble in its wait",) if cost.bubble else ()
+    cost = estimate_step_cost(spec, placement)
+    memory = rank_memory(cost, placement)
+    overhead = derived.step_overhead(spec, placement, mean.hidden_communication)
+    compute, step_time = mean.compute + overhead, mean.step_time + overhead
+    joules, notes = derived.energy(placement, step_time, compute, mean.exposed_communication)
+    bubble_notes = ("the simulation has the bubble in its wait",) if cost.bubble else ()
     return Prediction(
-        question=question,
-        how="simulated",
+        spec=spec,
+        estimator="simulated",
         step_time=step_time,
         compute=compute - mean.codec,
         exposed_communication=mean.exposed_communication,
@@ -58,41 +62,41 @@ def simulate(question: Question, steps: int = 3) -> Prediction:
         hidden_communication=mean.hidden_communication,
         bytes_per_rank=mean.bytes_sent,
         messages_per_rank=mean.messages,
-        busiest=busiest(record, parts, first),
+        max_bytes_sent=busiest_rank_bytes(record, breakdown, warmup),
         memory=memory,
-        fits=all(one.fits for one in memory),
-        throughput=question.batch / step_time,
-        mfu=derived.mfu(question, place, step_time),
-        efficiency=efficiency(question, step_time),
+        fits=all(usage.fits for usage in memory),
+        throughput=spec.batch / step_time,
+        mfu=derived.mfu(spec, placement, step_time),
+        efficiency=scaling_efficiency(spec, step_time),
         energy=joules,
-        price=derived.price(place, step_time),
-        notes=(*cost.notes, *derived.dealt(question, place), *notes, *waits),
+        price=derived.price(placement, step_time),
+        notes=(*cost.notes, *derived.batch_split_notes(spec, placement), *notes, *bubble_notes),
     )
 
 
-def run_shapes(question: Question, steps: int) -> RunRecord:
-    """The record of a run on shapes alone."""
-    place = question.place()
-    given = (question.workload, place, question.batch, question.model)
-    training = Training(
-        strategy=question.strategy.planned(*given),
-        task=_task(question.workload),
+def run_on_meta(spec: RunSpec, steps: int) -> RunRecord:
+    """Simulate `steps` steps on meta tensors and return the run record."""
+    placement = spec.placement()
+    plan_args = (spec.workload, placement, spec.batch, spec.compute_model)
+    training = Trainer(
+        strategy=spec.strategy.resolve_options(*plan_args),
+        task=_proxy_task(spec.workload),
         steps=steps,
-        batch=question.batch,
+        batch=spec.batch,
         evaluate=False,
-        speeds=place.speeds,
+        speeds=placement.speeds,
     )
-    training.check(question.ranks)
-    engine = SimulatedEngine(question.model)
-    return engine.run(training, question.cluster, workers=question.ranks, services=question.services, meta=True)
+    training.check(spec.ranks)
+    engine = SimulatedEngine(spec.compute_model)
+    return engine.run(training, spec.cluster, workers=spec.ranks, services=spec.services, meta=True)
 
 
 @lru_cache(maxsize=8)
-def _task(workload: Workload) -> WorkloadTask:
-    """One stand-in for each workload: the walks through its layers are recorded once."""
+def _proxy_task(workload: Workload) -> WorkloadTask:
+    """Return the workload's proxy task, cached so that its step graphs are recorded once."""
     return WorkloadTask(workload)
 
 
-def _whole_cycles(steps: int, cycle: int) -> int:
-    """At least so many steps, and one."""
+def _round_up_to_cycles(steps: int, cycle: int) -> int:
+    """Round `steps` up to a positive multiple of `cycle`."""
     return cycle * max(1, -(-steps // cycle))

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Literal
 
-from geartrain.perf.trace.text import time_text
+from geartrain.perf.trace.text import format_table_time
 
 if TYPE_CHECKING:
     import altair as alt
@@ -214,13 +214,13 @@ def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHAS
         limit = _MAX_LABEL_LENGTH - len(bar.suffix)
         name = bar.name if len(bar.name) <= limit else bar.name[: limit - 1] + "…"
         label = (BEST_PREFIX if bar.is_best else "") + name + bar.suffix
-        labels.append({"row": row, "label": label, "total": bar.note or time_text(total)})
+        labels.append({"row": row, "label": label, "total": bar.note or format_table_time(total)})
         for phase, seconds, end in zip(colors, bar.segments, accumulate(bar.segments), strict=True):
             if seconds > 0:
-                tooltip = f"{full_name}\n{phase}: {time_text(seconds)} ({seconds / total:.1%} of {time_text(total)})"
+                tooltip = f"{full_name}\n{phase}: {format_table_time(seconds)} ({seconds / total:.1%} of {format_table_time(total)})"
                 segments.append({"row": row, "phase": phase, "x": end - seconds, "x2": end, "tooltip": tooltip})
         if bar.estimate is not None:
-            tooltip = f"{full_name}\nanalytical model: {time_text(bar.estimate)}"
+            tooltip = f"{full_name}\nanalytical model: {format_table_time(bar.estimate)}"
             estimates.append({"row": row, "x": bar.estimate, "source": "analytical model", "tooltip": tooltip})
 
     totals = [max(sum(bar.segments), bar.estimate or 0.0) for bar in bars]
@@ -336,7 +336,7 @@ def parity_chart(points: Sequence[ParityPoint], tolerance: float) -> alt.LayerCh
             "y": point.predicted,
             "group": point.group,
             "opacity": int(not point.hollow),
-            "tooltip": f"{point.label}\nmeasured: {time_text(point.measured)}\npredicted: {time_text(point.predicted)}",
+            "tooltip": f"{point.label}\nmeasured: {format_table_time(point.measured)}\npredicted: {format_table_time(point.predicted)}",
         }
         for point in sorted(points, key=lambda point: not point.hollow)  # filled markers are drawn on top
     ]

@@ -10,12 +10,12 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from geartrain.common.resource_limits import MOST
+from geartrain.common.resource_limits import MAX_INT_OPTION
 
 NonNegative = Annotated[float, Field(ge=0, le=1e30)]
 """A non-negative number of seconds, bytes or items."""
 
-RankIndex = Annotated[int, Field(ge=0, le=MOST)]
+RankIndex = Annotated[int, Field(ge=0, le=MAX_INT_OPTION)]
 
 
 @dataclass(frozen=True, kw_only=True)

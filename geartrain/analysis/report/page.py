@@ -34,8 +34,8 @@ from geartrain.analysis.report.timeline import interval_budget
 from geartrain.analysis.report.validation_views import accuracy_view, validation_view
 from geartrain.analysis.report.views import FigureView
 from geartrain.common.errors import TaskError
-from geartrain.common.write import make_folder, write_together
-from geartrain.perf.trace.files import plain
+from geartrain.common.write import make_folder, write_files_atomically
+from geartrain.perf.trace.files import to_jsonable
 
 REPORT_FILE = "report.html"
 
@@ -81,7 +81,7 @@ def write_report(
         on_warning(message)
     html = report_html(runs, read_validations(folders, runs))
     make_folder(path.parent)
-    write_together({path: html.encode()})
+    write_files_atomically({path: html.encode()})
     return path
 
 
@@ -129,7 +129,7 @@ def _run_details(run: SavedRun, max_intervals: int, include_versions: bool) -> R
         summary=str(run.raw.get("sentence") or ""),
         notes=run.notes,
         figures=[figure for figure in figures if figure],
-        config_json=json.dumps(plain(config), indent=1, ensure_ascii=False),
+        config_json=json.dumps(to_jsonable(config), indent=1, ensure_ascii=False),
     )
 
 

@@ -22,7 +22,7 @@ from geartrain.analysis.report.run_loader import JsonObject, SavedRun, read_trac
 from geartrain.analysis.report.timeline import build_timeline, rank_names, select_ranks, timeline_view
 from geartrain.analysis.report.views import FigureView
 from geartrain.common.units import format_size
-from geartrain.perf.trace.text import time_text
+from geartrain.perf.trace.text import format_table_time
 
 MAX_LINKS = 16
 """Maximum number of links in the traffic chart. The busiest ones are shown."""
@@ -108,7 +108,7 @@ def wait_matrix_figure(run: SavedRun) -> FigureView:
     longest, cells = max(waits.values()), []
     for (row, column), seconds in sorted(waits.items(), key=lambda item: -item[1])[:MAX_WAIT_CELLS]:
         factor, unit = display_unit("time", seconds)
-        tooltip = f"{labels[row]} waited {time_text(seconds)} for {labels[column]}"
+        tooltip = f"{labels[row]} waited {format_table_time(seconds)} for {labels[column]}"
         opacity = round(0.2 + 0.8 * seconds / longest, 2)
         cells.append(HeatmapCell(column, row, f"{seconds / factor:.3g}\n{unit}", tooltip, opacity=opacity))
     rows = [str(rank) for rank in ranks]

@@ -21,8 +21,15 @@ from typing import Any
 from geartrain.analysis.report.file_schemas import RunSchema, TraceSchema
 from geartrain.common import read
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.read import checked, parse_json
-from geartrain.perf.trace.files import CHECKSUM, LARGEST, RUN, STEPS, TRACE, read_sealed
+from geartrain.common.read import parse_json, validate_dataclass
+from geartrain.perf.trace.files import (
+    CHECKSUM_KEY,
+    MAX_RUN_FILE_BYTES,
+    RUN_FILE,
+    STEPS_FILE,
+    TRACE_FILE,
+    read_checksummed_json,
+)
 
 COMPARISON_FILE, VALIDATION_FILE = "compare.json", "validation.json"
 
@@ -140,7 +147,7 @@ def read_runs(folders: Sequence[Path]) -> list[SavedRun]:
             raise errors[0]
         if not runs and not listed and not (folder / VALIDATION_FILE).is_file():
             raise TaskError(
-                f"there is no run in {str(folder)!r}: neither it nor a folder below holds {RUN}\n"
+                f"there is no run in {str(folder)!r}: neither it nor a folder below holds {RUN_FILE}\n"
                 "  give a folder that `geartrain compare --out` or `geartrain validate --out` wrote"
             )
         order = {run.key: i for i, run in enumerate(listed)}
@@ -168,7 +175,7 @@ def corruption_warnings(runs: Sequence[SavedRun]) -> list[str]:
 def _read_tree(folder: Path) -> tuple[list[SavedRun], list[TaskError]]:
     """Return the valid runs under `folder`, and the errors of the corrupt ones."""
     runs, errors = [], []
-    for path in sorted(folder.rglob(RUN)):
+    for path in sorted(folder.rglob(RUN_FILE)):
         try:
             runs.append(read_run(path.parent))
         except TaskError as error:
@@ -178,7 +185,7 @@ def _read_tree(folder: Path) -> tuple[list[SavedRun], list[TaskError]]:
 
 def read_run(folder: Path) -> SavedRun:
     """Load one run folder. Raises `TaskError` if its run.json is corrupt."""
-    raw = _read_run_file(folder / RUN)
+    raw = _read_run_file(folder / RUN_FILE)
     summary, config = _as_mapping(raw.get("summary")), _as_mapping(raw.get("config"))
     estimate = _as_mapping(raw.get("analytical"))
     ranks = [_as_mapping(rank) for rank in _as_list(raw.get("ranks"))]
@@ -223,9 +230,9 @@ def read_trace(run: SavedRun) -> JsonObject | None:
     if run.folder is None:
         return None
     try:
-        text = gzip.decompress((run.folder / TRACE).read_bytes()).decode()
-        trace = _as_mapping(parse_json(text, TRACE, "trace of a run", TaskError))
-        checked(TraceSchema, trace, TRACE, "trace of a run", TaskError)
+        text = gzip.decompress((run.folder / TRACE_FILE).read_bytes()).decode()
+        trace = _as_mapping(parse_json(text, TRACE_FILE, "trace of a run", TaskError))
+        validate_dataclass(TraceSchema, trace, TRACE_FILE, "trace of a run", TaskError)
     except (OSError, EOFError, ValueError, zlib.error, TaskError):
         return None
     return trace
@@ -300,7 +307,7 @@ def _consensus_curve(rows: Sequence[JsonObject]) -> list[tuple[float, float]]:
 def step_rows(folder: Path) -> Iterator[JsonObject]:
     """Yield the per-rank step records of a run folder, stopping at the first truncated line."""
     try:
-        with (folder / STEPS).open(encoding="utf-8") as file:
+        with (folder / STEPS_FILE).open(encoding="utf-8") as file:
             for line in file:
                 yield _as_mapping(json.loads(line))
     except (OSError, ValueError):
@@ -311,13 +318,13 @@ def _read_run_file(path: Path) -> JsonObject:
     content = read_json(path)
     if not isinstance(content, Mapping):
         raise TaskError(f"{str(path)!r} is not a geartrain run: expected an object, found {type(content).__name__}")
-    if CHECKSUM in content:
+    if CHECKSUM_KEY in content:
         try:
-            return read_sealed(path, "record of a run")
+            return read_checksummed_json(path, "record of a run")
         except ConfigurationError as error:
             raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
     try:
-        checked(RunSchema, content, repr(str(path)), "run of geartrain", TaskError)
+        validate_dataclass(RunSchema, content, repr(str(path)), "run of geartrain", TaskError)
     except TaskError as error:
         raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
     return content
@@ -326,7 +333,7 @@ def _read_run_file(path: Path) -> JsonObject:
 def read_json(path: Path) -> Any:
     """Parse a JSON file of a run. Raises `TaskError` if it cannot be read."""
     try:
-        return read.read_json(path, "file of a run", TaskError, most=LARGEST)
+        return read.read_json(path, "file of a run", TaskError, max_bytes=MAX_RUN_FILE_BYTES)
     except TaskError as error:
         raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
 

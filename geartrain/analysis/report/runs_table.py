@@ -12,7 +12,7 @@ from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.analysis.report.summary import format_count, format_workers
 from geartrain.analysis.report.views import CellView, RowView, TableView
 from geartrain.common.units import format_size
-from geartrain.perf.trace.text import time_text
+from geartrain.perf.trace.text import format_table_time
 
 _Column = tuple[str, Callable[[SavedRun], str | None]]
 """A column heading, and a function that returns a run's formatted value or None if it has none."""
@@ -24,15 +24,15 @@ _SETUP_COLUMNS: tuple[_Column, ...] = (
     ("cluster", lambda run: run.cluster or None),
 )
 _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
-    ("codec", lambda run: _format(run.codec, time_text)),
-    ("in flight", lambda run: _format(run.in_flight, time_text)),
-    ("hidden comm.", lambda run: _format(run.hidden, time_text)),
+    ("codec", lambda run: _format(run.codec, format_table_time)),
+    ("in flight", lambda run: _format(run.in_flight, format_table_time)),
+    ("hidden comm.", lambda run: _format(run.hidden, format_table_time)),
     ("residual memory", lambda run: _format(run.residual_bytes, format_size)),
 )
 _EXTRA_COLUMNS: tuple[_Column, ...] = (
     ("samples per\u00a0s", lambda run: _format(run.throughput, format_count)),
     ("messages", lambda run: _format(run.messages, "{:.4g}".format)),
-    ("analytical model", lambda run: _format(run.analytical_step_time, time_text)),
+    ("analytical model", lambda run: _format(run.analytical_step_time, format_table_time)),
     ("difference", lambda run: _format(run.analytical_deviation, "{:+z.1%}".format)),
 )
 _EMPTY_COLUMN_REASONS = {
@@ -83,7 +83,7 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
     identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
     metric_name = next((run.metric_name for run in runs if run.metric is not None), "metric")
     main: list[_Column] = [
-        ("step time", lambda run: _format(run.step_time, time_text)),
+        ("step time", lambda run: _format(run.step_time, format_table_time)),
         ("compute", lambda run: _format_phase(run.compute, run)),
         ("exposed comm.", lambda run: _format_phase(run.exposed, run)),
         ("wait", lambda run: _format_phase(run.wait, run)),
@@ -91,7 +91,7 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
         ("sent per worker", lambda run: _format(run.bytes_sent, format_size)),
         ("final loss", lambda run: _format(run.final_loss, "{:.4f}".format)),
         (metric_name, lambda run: _format(run.metric, "{:.4f}".format)),
-        ("time to target", lambda run: _format(run.time_to_target, time_text)),
+        ("time to target", lambda run: _format(run.time_to_target, format_table_time)),
     ]
     compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
     return identifying + main, [*identifying, *compression, *_EXTRA_COLUMNS, *constant]
@@ -117,4 +117,4 @@ def _format(value: float | None, formatter: Callable[[float], str]) -> str | Non
 
 
 def _format_phase(seconds: float, run: SavedRun) -> str | None:
-    return None if run.step_time is None else time_text(seconds)
+    return None if run.step_time is None else format_table_time(seconds)

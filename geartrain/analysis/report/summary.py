@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.common.units import format_size
-from geartrain.perf.trace.text import time_text
+from geartrain.perf.trace.text import format_table_time
 
 _TIE_TOLERANCE = 0.05
 """Relative difference below which two speeds or traffic volumes count as equal."""
@@ -92,7 +92,7 @@ def _summarize_group(group: RunGroup) -> list[str]:
     fastest, cluster_label = candidates[0], group.title or candidates[0].cluster or "this machine"
     setup, speed = (
         f"on {cluster_label} with {format_workers(max_workers)}",
-        f"{time_text(fastest.step_time or 0.0)} per step" + _throughput_suffix(fastest),
+        f"{format_table_time(fastest.step_time or 0.0)} per step" + _throughput_suffix(fastest),
     )
     tied = [run for run in candidates[1:] if time_per_sample(run) < (1 + _TIE_TOLERANCE) * time_per_sample(fastest)]
     slower = [run for run in candidates[1:] if run not in tied]
@@ -117,7 +117,7 @@ def _describe_time_to_target(group: RunGroup, cluster_label: str) -> list[str]:
         return []
     best = min(group.runs_at_target, key=lambda run: run.time_to_target or 0.0)
     return [
-        f"{best.strategy} reaches the target first on {cluster_label}: after {time_text(best.time_to_target or 0.0)}, "
+        f"{best.strategy} reaches the target first on {cluster_label}: after {format_table_time(best.time_to_target or 0.0)}, "
         f"with {format_workers(best.workers)}. {len(group.runs_at_target)} of {len(group.runs)} runs reach it."
     ]
 
@@ -154,7 +154,9 @@ def _describe_slowdown(fastest: SavedRun, other: SavedRun) -> str:
         "wait": other.wait - fastest.wait,
     }
     phase = max(extra_time, key=lambda name: extra_time[name])
-    sentence += f". Of the additional {time_text(difference)}, {min(extra_time[phase] / difference, 1):.0%} is {phase}"
+    sentence += (
+        f". Of the additional {format_table_time(difference)}, {min(extra_time[phase] / difference, 1):.0%} is {phase}"
+    )
     if (
         phase != "compute"
         and fastest.max_bytes_sent

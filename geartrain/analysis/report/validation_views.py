@@ -18,7 +18,7 @@ from geartrain.analysis.report.prediction_error import (
 from geartrain.analysis.report.run_pairs import PHASES, STEP_TIME, paired_timeline
 from geartrain.analysis.report.timeline import interval_budget, timeline_view
 from geartrain.analysis.report.views import CellView, FigureView, RowView, TableView
-from geartrain.perf.trace.text import time_text
+from geartrain.perf.trace.text import format_table_time
 
 ERROR_TOLERANCE = 0.12
 """Largest relative step time error that a validation accepts."""
@@ -147,7 +147,7 @@ def _format_cell(value: Any, column: str) -> str:
     if not _is_number(value):
         return str(value)
     if column.endswith("[s]"):
-        return time_text(value)
+        return format_table_time(value)
     return f"{value:+.1%}" if column.endswith("[%]") else f"{value:.4g}"
 
 
@@ -218,7 +218,7 @@ def _paired_figure(check: PredictionCheck, max_intervals: int) -> tuple[str, Fig
     assert check.pair is not None, "the caller selects the checks that have both runs"
     title = "Predicted and measured, on one time axis"
     heading = (
-        f"{check.name}: {time_text(check.predicted[STEP_TIME])} predicted, {time_text(check.measured[STEP_TIME])} "
+        f"{check.name}: {format_table_time(check.predicted[STEP_TIME])} predicted, {format_table_time(check.measured[STEP_TIME])} "
         f"measured ({check.pair.measured.engine}), {check.error():+.1%}"
     )
     timeline = paired_timeline(check.pair, max_intervals)

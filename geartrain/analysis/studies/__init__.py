@@ -1,1 +1,1 @@
-"""Published figures of papers, a TOML file each, and the formulas that were written for one paper alone."""
+"""Published results, one TOML file per paper, and the paper-specific models that reproduce them."""

@@ -1,14 +1,14 @@
-"""How fast APAM gets with workers, from two rows of a table: workers that think, and one master that serves.
+"""Model APAM's speedup as a queue of workers served by one master, fitted to two table rows.
 
-    t_g    seconds of a worker for a gradient, its messages included
-    s      seconds of the master for an update and a reply
+    t_g    seconds a worker takes per gradient, including its messages
+    s      seconds the master takes for an update and a reply
     X(W)   updates per second with W workers:
            R(W) = s (1 + Q(W - 1)),   X(W) = W / (t_g + R(W)),   Q(W) = X(W) R(W),   Q(0) = 0
     speed-up(W) = X(W) / X(1),   at most (t_g + s) / s
 
-This is the mean-value analysis of a closed network with one server, the card's wait in a queue made definite: linear
-until the master is busy, with a soft bend. Only s / t_g matters; it is found from the published speed-up of the most
-workers, and the rows between are then predicted.
+This is mean-value analysis of a closed network with one server, which makes the paper's queueing delay concrete:
+speedup is linear until the master saturates, with a smooth knee. Only s / t_g matters. It is fitted to the published
+speedup at the largest worker count, and the intermediate rows are predicted.
 
 Synchronous AMSGrad with a fixed global batch, per epoch: t(W) = gradient / W + fixed + traffic * W, three unknowns from
 three rows.
@@ -26,10 +26,10 @@ from geartrain.common.errors import ConfigurationError
 
 
 def speedup(workers: int, max_workers: int = 20, reached: float = 11.42) -> float:
-    """The speed-up of so many workers, where `most` workers have reached one that was measured.
+    """Predict the speedup of `workers` workers from the speedup measured with `max_workers`.
 
     Args:
-        reached: above 1, at most `most`; the default is LeNet5 on MNIST in the authors' table.
+        reached: Measured speedup, in (1, `max_workers`]. The default is LeNet5 on MNIST in the authors' table.
 
     Example:
         >>> round(speedup(20), 2)
@@ -40,14 +40,14 @@ def speedup(workers: int, max_workers: int = 20, reached: float = 11.42) -> floa
             f"a speed-up of {reached!r} with {max_workers} workers is none; give one from 1 to {max_workers}"
         )
     low, high = 0.0, 1.0
-    while high - low > 1e-12:  # more service, less speed-up
+    while high - low > 1e-12:  # the speedup decreases with the service time
         middle = (low + high) / 2
         low, high = (middle, high) if _speedup(max_workers, middle) > reached else (low, middle)
     return _speedup(workers, (low + high) / 2)
 
 
 def _speedup(workers: int, service: float) -> float:
-    """With `service` = s / t_g."""
+    """Return the speedup for a relative service time `service` = s / t_g."""
     queue = rate = 0.0
     for count in range(1, workers + 1):
         response = service * (1 + queue)

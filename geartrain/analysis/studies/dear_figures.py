@@ -1,4 +1,4 @@
-"""What DeAR gains, on all-reduces that take a + b * bytes and where transfers can be divided at will.
+"""Model DeAR's speedup, for all-reduces that take a + b * bytes and for ideally divisible transfers.
 
 Source: derived from the authors' code of Zhang et al., 2023, arXiv 2302.12445.
 """
@@ -9,13 +9,13 @@ from functools import lru_cache
 from typing import Literal
 
 from geartrain.models import get_workload
-from geartrain.strategies.data_parallel.dear.cost import Groups, layers_of, module_groups, timeline
+from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time, layers_by_group, module_groups
 
 
 def ideal_step(
     method: Literal["wfbp", "priority", "dear"], forward: float, backward: float, all_reduce: float
 ) -> float:
-    """Seconds of a step whose transfers can be divided at will, halves of an all-reduce taking half of its time.
+    """Return the step time with ideally divisible transfers; each all-reduce half takes half the time.
 
     wfbp      t_ff + max(t_bp, t_ar)
     priority  max(t_ff + t_bp, t_ar)
@@ -29,13 +29,13 @@ def ideal_step(
 
 
 def ideal_gain(all_reduce: float, forward: float = 1.0, backward: float = 2.0) -> float:
-    """How many times faster than WFBP, by `ideal_step`."""
+    """Return DeAR's speedup over wait-free backpropagation (WFBP) according to `ideal_step`."""
     times = (forward, backward, all_reduce)
     return ideal_step("wfbp", *times) / ideal_step("dear", *times)
 
 
 def all_reduce_time(startup: float, per_byte: float, nbytes: float) -> float:
-    """T = a + b * bytes, as it was measured for a cluster."""
+    """Return the all-reduce time a + b * bytes from a cluster's measured constants."""
     return startup + per_byte * nbytes
 
 
@@ -48,47 +48,47 @@ def fused_step(
     per_byte: float,
     threshold: float = 25e6,
 ) -> float:
-    """Seconds of a step in which neighbouring modules are fused, with all-reduces of a + b * bytes.
+    """Return the seconds per step with adjacent modules fused into buckets.
 
-    Both methods have the same groups; halves take half of an all-reduce. Computing, without updates, is in proportion
-    to the layers' work.
+    Both strategies use the same buckets. An all-reduce takes a + b * bytes; reduce-scatter and all-gather each take
+    half. Compute time excludes the update and is proportional to each layer's FLOPs.
 
     Args:
-        method: "wfbp": whole all-reduces behind backward, wait-free backpropagation; "dear".
-        workload: name of a preset.
-        alone: samples per second of one worker alone.
-        batch: samples of a worker.
+        method: "dear", or "wfbp" (wait-free backpropagation: full all-reduces overlapped with backward).
+        workload: Preset name.
+        single_throughput: Samples per second of a single worker.
+        batch: Local batch size.
         startup, per_byte: a in seconds and b in seconds per byte.
-        threshold: bytes of a group.
+        threshold: Bucket size in bytes.
     """
-    shape = get_workload(workload)
-    forward, backward = _layers_alone(workload, batch, batch / alone)
-    groups = module_groups(shape, round(threshold), None)
-    sizes = [sum(shape.parameters[i].numel for i in group) * shape.element_size for group in groups]
-    whole = [all_reduce_time(startup, per_byte, size) for size in sizes]
-    behind = {"wfbp": 1.0, "dear": 0.5}[method]
-    rows = Groups(
-        layers=layers_of(shape, groups),
-        scatter=[behind * seconds for seconds in whole],
-        gather=[(1 - behind) * seconds for seconds in whole],
+    spec = get_workload(workload)
+    forward, backward = _layer_times(workload, batch, batch / alone)
+    groups = module_groups(spec, round(threshold), None)
+    sizes = [sum(spec.parameters[i].numel for i in group) * spec.element_size for group in groups]
+    all_reduce_times = [all_reduce_time(startup, per_byte, size) for size in sizes]
+    backward_fraction = {"wfbp": 1.0, "dear": 0.5}[method]
+    rows = GroupTimes(
+        layers=layers_by_group(spec, groups),
+        scatter=[backward_fraction * seconds for seconds in all_reduce_times],
+        gather=[(1 - backward_fraction) * seconds for seconds in all_reduce_times],
         update=[0.0] * len(groups),
     )
-    return timeline(forward, backward, rows).seconds
+    return estimate_step_time(forward, backward, rows).seconds
 
 
 def gain_over_buckets(
     workload: str, single_throughput: float, batch: int, startup: float, per_byte: float, threshold: float = 25e6
 ) -> float:
-    """How many times faster than wait-free backpropagation with the same groups, see `fused_step`."""
-    setting = (workload, single_throughput, batch, startup, per_byte, threshold)
-    return fused_step("wfbp", *setting) / fused_step("dear", *setting)
+    """Return DeAR's speedup over wait-free backpropagation with the same buckets; see `fused_step`."""
+    args = (workload, single_throughput, batch, startup, per_byte, threshold)
+    return fused_step("wfbp", *args) / fused_step("dear", *args)
 
 
 @lru_cache(maxsize=8)
-def _layers_alone(workload: str, batch: int, seconds: float) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Forward and backward of each layer on a device that takes so long for all of them."""
-    shape = get_workload(workload)
-    forward = [layer.forward_fixed_flop + batch * layer.forward_flop for layer in shape.layers]
-    backward = [layer.backward_fixed_flop + batch * layer.backward_flop for layer in shape.layers]
+def _layer_times(workload: str, batch: int, seconds: float) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Return per-layer forward and backward times, scaled to sum to `seconds`."""
+    spec = get_workload(workload)
+    forward = [layer.forward_fixed_flop + batch * layer.forward_flop for layer in spec.layers]
+    backward = [layer.backward_fixed_flop + batch * layer.backward_flop for layer in spec.layers]
     scale = seconds / (sum(forward) + sum(backward))
     return tuple(scale * flop for flop in forward), tuple(scale * flop for flop in backward)

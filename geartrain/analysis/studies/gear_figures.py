@@ -1,24 +1,26 @@
-"""Gears of one worker each on free wires: seconds and bytes of a revolution, and the speed that balances them."""
+"""Cycle time, traffic and balanced ratio of gear training, with one worker per gear and ideal links."""
 
 from __future__ import annotations
 
 
-def two_gears(*, forward: float, backward: float, top: float, ratio: int) -> float:
-    """T = a_f + max(R (a_f + a_b), R b) + a_b: seconds of a revolution of two gears, streaming, on free wires.
+def two_gear_cycle_time(*, forward: float, backward: float, top: float, ratio: int) -> float:
+    """Return the seconds per cycle of two streaming gears (stages) with zero communication cost.
+
+        T = a_f + max(R (a_f + a_b), R b) + a_b
 
     Args:
-        forward, backward: a_f and a_b, seconds of the bottom gear for a micro-batch.
-        top: b, of the top gear, forward and backward.
-        ratio: R.
+        forward, backward: a_f and a_b, the bottom gear's seconds per micro-batch.
+        top: b, the top gear's forward and backward time.
+        ratio: R, the gear ratio.
     """
     return forward + max(ratio * (forward + backward), ratio * top) + backward
 
 
-def balanced_speed(*, bottom: float, top: float, bottom_workers: int = 1, top_workers: int = 1) -> int:
-    """R* = max(1, round((a/n_A) / (b/n_B)))."""
+def balanced_ratio(*, bottom: float, top: float, bottom_workers: int = 1, top_workers: int = 1) -> int:
+    """Return the gear ratio that balances both stages, R* = max(1, round((a/n_A) / (b/n_B)))."""
     return max(1, round((bottom / bottom_workers) / (top / top_workers)))
 
 
-def mesh_bytes(*, activation: float, ratio: int) -> float:
-    """2 R h: bytes that cross a mesh in a revolution, both ways together, between gears of one worker each."""
+def boundary_bytes(*, activation: float, ratio: int) -> float:
+    """Return 2 R h, the bytes sent per cycle in both directions between two single-worker gears."""
     return 2 * ratio * activation

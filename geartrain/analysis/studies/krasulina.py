@@ -1,4 +1,4 @@
-"""Krasulina's rule for the first principal component of a stream, as the survey of streams compares it."""
+"""Krasulina's rule for streaming PCA, as evaluated in the survey of learning from data streams."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batch, Batches, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
-SIZES = torch.tensor([0.2, 0.4, 0.6, 0.8, 1.0], dtype=torch.float64)
+STD_DEVS = torch.tensor([0.2, 0.4, 0.6, 0.8, 1.0], dtype=torch.float64)
 
 
-class Direction(nn.Module):
-    """A vector of 5 numbers, at first a random one of length 1."""
+class PrincipalDirection(nn.Module):
+    """A learnable 5-dimensional vector, initialized to a random unit vector."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -30,8 +30,8 @@ class Direction(nn.Module):
         self.v = nn.Parameter(start / start.norm())
 
 
-class Harmonic(torch.optim.SGD):
-    """The rate of step k is c / k."""
+class HarmonicDecaySGD(torch.optim.SGD):
+    """SGD with learning rate c / k at step k."""
 
     def step(self, closure: Any = None) -> Any:
         for group in self.param_groups:
@@ -41,15 +41,18 @@ class Harmonic(torch.optim.SGD):
 
 
 @cache
-def gaussian(samples: int, data: int) -> Tensor:
-    """Standard deviations `SIZES`, divided by 5: the authors divide by the largest number, which is about that."""
-    return torch.randn(samples, 5, generator=torch.Generator().manual_seed(data), dtype=torch.float64) * SIZES / 5
+def gaussian_samples(samples: int, data: int) -> Tensor:
+    """Return Gaussian data of shape `(samples, 5)` with standard deviations `STD_DEVS / 5`.
+
+    The authors divide by the largest value, which is about 5. `data` is the seed.
+    """
+    return torch.randn(samples, 5, generator=torch.Generator().manual_seed(data), dtype=torch.float64) * STD_DEVS / 5
 
 
 @cache
-def component(samples: int, data: int) -> Tensor:
-    """The first principal component of the samples, (5,), as in the authors' code; not that of their distribution."""
-    rows = gaussian(samples, data)
+def first_principal_component(samples: int, data: int) -> Tensor:
+    """Return the empirical first principal component, of shape `(5,)`, as in the authors' code."""
+    rows = gaussian_samples(samples, data)
     _, vectors = torch.linalg.eigh(rows.T @ rows)
     first: Tensor = vectors[:, -1]
     return first
@@ -67,35 +70,38 @@ class Krasulina(Task):
     data: int = 0
 
     def model(self, seed: int) -> nn.Module:
-        return Direction(self.data)
+        return PrincipalDirection(self.data)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return Harmonic([{"params": list(params), "c": self.c}], lr=1.0)
+        return HarmonicDecaySGD([{"params": list(params), "c": self.c}], lr=1.0)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Whose gradient is that step: half of |v|^2, held fixed, times the share of variance that v misses."""
+        """Return a surrogate loss whose gradient is Krasulina's update.
+
+        It is |v|^2 / 2, detached, times the negated variance along v.
+        """
         v = model.get_parameter("v")
-        along = (batch.inputs @ v).square()
-        return -0.5 * (along / v.square().sum()).mean() * v.detach().square().sum()
+        squared_projection = (batch.inputs @ v).square()
+        return -0.5 * (squared_projection / v.square().sum()).mean() * v.detach().square().sum()
 
     def metric(self, model: nn.Module) -> dict[str, float]:
-        v, q = model.get_parameter("v"), component(self.samples, self.data)
+        v, q = model.get_parameter("v"), first_principal_component(self.samples, self.data)
         return {"error": 1 - ((v @ q).square() / v.square().sum()).item()}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        rows = gaussian(self.samples, self.data)
-        return DealtBatches(rows, rows, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        rows = gaussian_samples(self.samples, self.data)
+        return ShardedBatches(rows, rows, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
 def error(*, batch: int, c: float, samples: int, draws: int) -> float:
-    """1 - (v'q)^2 / |v|^2 after so many samples, q their first principal component; mean of several draws of them.
+    """Return 1 - (v'q)^2 / |v|^2 after `samples` samples, averaged over `draws` data sets.
 
-    Two simulated workers train with `streams`, half of each batch each.
+    q is the first principal component. Two simulated workers train with `streams`, each on half of every batch.
     """
-    found = []
+    errors = []
     for data in range(draws):
         task = Krasulina(c=c, samples=samples, data=data)
-        main = Training(strategy=parse("streams"), task=task, steps=samples // batch, batch=batch)
+        main = Trainer(strategy=parse("streams"), task=task, steps=samples // batch, batch=batch)
         result = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=2).results[0]
-        found.append(result["metric"]["error"])
-    return statistics.fmean(found)
+        errors.append(result["metric"]["error"])
+    return statistics.fmean(errors)

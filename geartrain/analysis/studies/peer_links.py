@@ -1,4 +1,4 @@
-"""The slowest wire over which two workers average in a step, for the ways in which GossipFL's code finds pairs."""
+"""Bandwidth of the slowest pair of workers under each of GossipFL's peer selection rules."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import numpy as np
 
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.spec import Matrix as MatrixTopology
-from geartrain.strategies.decentralized.gossipfl.peer_selection import Matrix, Pairs, Peers
+from geartrain.strategies.decentralized.gossipfl.peer_selection import Pairs, PairTimes, PeerSelector
 
 _ROUNDS = {"fast": (10, 60), "random": (100, 6), "ring": (600, 1)}
-"""Drawn networks, and steps on each."""
+"""(number of random networks, steps on each) for each selection rule."""
 
 
-def slowest_rate(
+def slowest_pair_bandwidth(
     *,
     pairs: Literal["fast", "random", "ring"],
     workers: int = 14,
@@ -23,38 +23,46 @@ def slowest_rate(
     above: float = 3.0,
     back: int = 10,
 ) -> float:
-    """Mean over the steps of the rate of the slowest pair, in the unit of the wires.
+    """Return the bandwidth of the slowest pair, averaged over steps, in the unit of the links.
 
     Args:
-        pairs: "fast": as `geartrain.strategies.decentralized.gossipfl.peer_selection` finds them; "random": any; "ring": each worker and the next one.
-        workers: of drawn networks.
-        wires: "drawn": evenly between 0 and 5, alike both ways; "sites": the preset sites-14 in MB/s, where a pair
-            is as fast as its slower way; "sites by half": the same, but only the way from the later site to the earlier
-            one says whether a pair is fast.
-        above: pairs with a higher rate are fast.
-        back: the authors' threshold of time: steps for which a meeting counts, that of today included.
+        pairs: "fast" for GossipFL's peer selection, "random" for any peers, or "ring" for adjacent workers.
+        workers: Number of workers in random networks.
+        links: "drawn" for symmetric bandwidths uniform in [0, 5]; "sites" for the preset sites-14 in MB/s, using each
+            pair's slower direction; "sites by half" for the same, but selecting pairs only by the direction from the
+            later site to the earlier.
+        above: Bandwidth above which a pair counts as fast.
+        back: The authors' time threshold: the number of steps, including the current one, for which a pairing counts.
     """
     draws, steps = _ROUNDS[pairs]
     slowest = []
     for seed in range(draws):
-        rates, judged = _drawn(workers, seed) if links == "drawn" else _sites(by_half=links == "sites by half")
-        peers = Peers(judged > above if pairs == "fast" else judged >= 0, window=back - 1, seed=seed)
-        ring: Pairs = tuple((worker - 1, worker) for worker in range(len(rates)))
-        slowest += [min(rates[i, j] for i, j in (ring if pairs == "ring" else peers.pairs(k))) for k in range(steps)]
+        bandwidths, selection_bandwidths = (
+            _random_bandwidths(workers, seed)
+            if links == "drawn"
+            else _site_bandwidths(by_half=links == "sites by half")
+        )
+        peers = PeerSelector(
+            selection_bandwidths > above if pairs == "fast" else selection_bandwidths >= 0, window=back - 1, seed=seed
+        )
+        ring: Pairs = tuple((worker - 1, worker) for worker in range(len(bandwidths)))
+        slowest += [
+            min(bandwidths[i, j] for i, j in (ring if pairs == "ring" else peers.pairs(k))) for k in range(steps)
+        ]
     return float(np.mean(slowest))
 
 
-def _drawn(workers: int, seed: int) -> tuple[Matrix, Matrix]:
+def _random_bandwidths(workers: int, seed: int) -> tuple[PairTimes, PairTimes]:
     upper = np.triu(np.random.default_rng(seed).uniform(0, 5, (workers, workers)), 1)
     return upper + upper.T, upper + upper.T
 
 
 @cache
-def _sites(*, by_half: bool) -> tuple[Matrix, Matrix]:
-    """What the rate of a pair is, and by what it is judged."""
+def _site_bandwidths(*, by_half: bool) -> tuple[PairTimes, PairTimes]:
+    """Return the matrices of effective pair bandwidths and of those used for peer selection."""
     topology = load_cluster("sites-14").topology
     assert isinstance(topology, MatrixTopology), "sites are joined by links of their own"
-    ways = np.array([[(rate or 0.0) / 1e6 for rate in row] for row in topology.bandwidth])
-    lower = np.tril(ways)
-    rates = np.minimum(ways, ways.T)
-    return rates, lower + lower.T if by_half else rates
+    directed = np.array([[(rate or 0.0) / 1e6 for rate in row] for row in topology.bandwidth])
+    lower = np.tril(directed)
+    bandwidths = np.minimum(directed, directed.T)
+    return bandwidths, lower + lower.T if by_half else bandwidths

@@ -1,10 +1,10 @@
-"""The two lemmas of LargeScaleArchs as programs, simulated: devices with a serial part, servers behind computing.
+"""Simulate the two lemmas of LargeScaleArchs: speedup with a serial part, and parameter servers.
 
-    devices    each computes 1 / G of the work, all meet, and then comes what does not shrink with G
-    servers    beside computing, a worker pushes a share of its gradients to each of N servers and pulls as much from it
-               once that server has all pushes
+    devices    each computes 1 / G of the work; a barrier and the serial part follow
+    servers    while computing, a worker pushes one gradient shard to each of N servers, and pulls as many
+               bytes once that server has received all pushes
 
-What `geartrain.analysis.planner.lemmas` says by formula is measured here on the virtual clock.
+This checks the formulas of `geartrain.analysis.planner.lemmas` under the virtual clock.
 
 Source: Zou and others, 2017, arXiv 1709.06622, lemmas 1 and 2, recalled.
 """
@@ -18,17 +18,17 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
 from geartrain.perf.capture.accounting import charge
-from geartrain.perf.cluster.placement import ServicePlace
-from geartrain.perf.cluster.spec import Cluster, Device, NodeGroup, Star, Wire
-from geartrain.perf.compute.compute import Roofline, Work
+from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.perf.cluster.spec import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.perf.compute.compute import OpCost, Roofline
 from geartrain.training.core.context import Context
 
 _PUSH, _PULL = 1, 2
-_ROUNDING = 1e-6
+_REL_TOL = 1e-6
 
 
 def parameter_bytes(*, workload: str) -> float:
@@ -37,47 +37,49 @@ def parameter_bytes(*, workload: str) -> float:
 
 
 def speedup(*, devices: int, overhead: float) -> float:
-    """How many times as fast so many devices are as one, simulated.
+    """Return the simulated speedup of `devices` devices over one.
 
     Args:
-        overhead: time that does not shrink with devices over time that does.
+        overhead: Ratio of serial to parallelizable time.
     """
     return _serial_time(1, overhead) / _serial_time(devices, overhead)
 
 
 def efficiency(*, devices: int, overhead: float) -> float:
-    """The speed-up per device, simulated."""
+    """Return the simulated speedup per device."""
     return speedup(devices=devices, overhead=overhead) / devices
 
 
 def _serial_time(devices: int, overhead: float) -> float:
     def program(ctx: Context) -> None:
         ctx.mark_step(0, "begin")
-        charge(_seconds(1 / devices))
+        charge(_fixed_time_op(1 / devices))
         dist.barrier(group=ctx.workers)
-        charge(_seconds(overhead))
+        charge(_fixed_time_op(overhead))
         ctx.mark_step(0, "end")
 
-    return _took(program, workers=devices, servers=0, rate=1e9, steps=1)
+    return _simulate_step_time(program, workers=devices, servers=0, rate=1e9, steps=1)
 
 
 def round_time(*, workload: str, workers: int, servers: int, bandwidth: float, compute: float) -> float:
-    """Seconds of a round in which pushes and pulls travel beside computing, simulated.
+    """Return the simulated seconds of a round in which pushes and pulls overlap compute.
 
     Args:
-        workload: whose parameters travel.
-        rate: bytes per second of everybody's wire, each way.
-        compute: seconds of computing in a round.
+        workload: Workload whose parameters are sent.
+        bandwidth: Bytes per second of every link, per direction.
+        compute: Compute seconds per round.
     """
-    program = _Round(size=parameter_bytes(workload=workload), workers=workers, servers=servers, compute=compute)
-    return _took(program, workers=workers, servers=servers, rate=bandwidth, steps=_Round.steps)
+    program = _PushPullProgram(
+        size=parameter_bytes(workload=workload), workers=workers, servers=servers, compute=compute
+    )
+    return _simulate_step_time(program, workers=workers, servers=servers, rate=bandwidth, steps=_PushPullProgram.steps)
 
 
 def fewest_servers(*, workload: str, workers: int, bandwidth: float, compute: float) -> float:
-    """The fewest servers with which a round takes no longer than computing, simulated; up to one for each worker."""
+    """Return the fewest servers, up to one per worker, with which a simulated round is compute-bound."""
     for servers in range(1, workers + 1):
         seconds = round_time(workload=workload, workers=workers, servers=servers, bandwidth=bandwidth, compute=compute)
-        if seconds <= compute * (1 + _ROUNDING):
+        if seconds <= compute * (1 + _REL_TOL):
             return float(servers)
     raise ConfigurationError(
         f"{workload} on {workers} workers is bound by the network: a server for each of them is not enough to hide "
@@ -86,8 +88,8 @@ def fewest_servers(*, workload: str, workers: int, bandwidth: float, compute: fl
 
 
 @dataclass(frozen=True)
-class _Round:
-    """Workers push, servers answer, beside computing."""
+class _PushPullProgram:
+    """Per-rank program in which workers push to and pull from servers while computing."""
 
     size: float
     workers: int
@@ -96,42 +98,44 @@ class _Round:
     steps = 2
 
     def __call__(self, ctx: Context) -> None:
-        share = torch.empty(round(self.size / 4 / self.servers), device=ctx.device)
+        shard = torch.empty(round(self.size / 4 / self.servers), device=ctx.device)
         for step in range(self.steps):
             ctx.mark_step(step, "begin")
             if ctx.role == "worker":
-                lane = ctx.spawn(lambda: self._exchange(ctx, share), "exchange")
-                charge(_seconds(self.compute))
-                lane.join()
+                background = ctx.spawn(lambda: self._exchange(ctx, shard), "exchange")
+                charge(_fixed_time_op(self.compute))
+                background.join()
             else:
-                self._serve(ctx, share)
+                self._serve(ctx, shard)
             ctx.mark_step(step, "end")
 
-    def _exchange(self, ctx: Context, share: torch.Tensor) -> None:
+    def _exchange(self, ctx: Context, shard: torch.Tensor) -> None:
         servers = range(self.workers, self.workers + self.servers)
-        wait_all([work for rank in servers for work in post_send(share, rank, ctx.everyone, _PUSH)])
-        wait_all([work for rank in servers for work in post_recv(share, rank, ctx.everyone, _PULL)])
+        wait_all([work for rank in servers for work in post_send(shard, rank, ctx.everyone, _PUSH)])
+        wait_all([work for rank in servers for work in post_recv(shard, rank, ctx.everyone, _PULL)])
 
-    def _serve(self, ctx: Context, share: torch.Tensor) -> None:
+    def _serve(self, ctx: Context, shard: torch.Tensor) -> None:
         workers = range(self.workers)
-        wait_all([work for rank in workers for work in post_recv(share, rank, ctx.everyone, _PUSH)])
-        wait_all([work for rank in workers for work in post_send(share, rank, ctx.everyone, _PULL)])
+        wait_all([work for rank in workers for work in post_recv(shard, rank, ctx.everyone, _PUSH)])
+        wait_all([work for rank in workers for work in post_send(shard, rank, ctx.everyone, _PULL)])
 
 
-def _seconds(seconds: float) -> Work:
-    return Work("compute", flop=seconds * 1e12, nbytes=0.0)
+def _fixed_time_op(seconds: float) -> OpCost:
+    return OpCost("compute", flop=seconds * 1e12, nbytes=0.0)
 
 
-def _took(program: Callable[[Context], None], *, workers: int, servers: int, rate: float, steps: int) -> float:
-    """Seconds of a step of the slowest worker, on devices of 1 TFLOP/s round a switch without latency."""
+def _simulate_step_time(
+    program: Callable[[Context], None], *, workers: int, servers: int, rate: float, steps: int
+) -> float:
+    """Return the slowest worker's step time on 1 TFLOP/s devices with a zero-latency switch."""
     device = Device(name="device", flops={"fp32": 1e12}, memory=1 << 40, memory_bandwidth=1e15, source="chosen")
     cluster = Cluster(
         name="servers",
         nodes=(NodeGroup(count="any", device=device),),
-        topology=Star(link=Wire(bandwidth=rate, latency=0.0)),
+        topology=Star(link=LinkSpec(bandwidth=rate, latency=0.0)),
         source="chosen",
     )
-    places = (ServicePlace("server"),) * servers
-    record = SimulatedEngine(Roofline()).run(program, cluster, workers=workers, services=places, meta=True)
+    services = (ServicePlacement("server"),) * servers
+    record = SimulatedEngine(Roofline()).run(program, cluster, workers=workers, services=services, meta=True)
     marks = [mark for log in record.logs[:workers] for mark in log.steps]
     return (max(mark.end for mark in marks) - min(mark.begin for mark in marks)) / steps

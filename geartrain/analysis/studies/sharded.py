@@ -1,18 +1,18 @@
-"""A step of a large language model whose parameters are sharded over all ranks, by closed form.
+"""Analytical model of one fully sharded training step of a large language model.
 
-    forward             G + (L - 1) max(F, G) + F                              the next layer's gather beside computing
-    backward            B + (L - 1) max(B, S) + S                              the last layer's scatter beside computing
-    with reshard        max(B, G) + (L - 2) max(B, S + G) + max(B, S) + S      backward gathers once more
+    forward         G + (L - 1) max(F, G) + F                            the next all-gather overlaps compute
+    backward        B + (L - 1) max(B, S) + S                            the previous reduce-scatter overlaps compute
+    with reshard    max(B, G) + (L - 2) max(B, S + G) + max(B, S) + S    backward all-gathers again
 
-F and B are a layer's forward and backward, G the gather of its parameters and S the scatter of its gradients.
-Collectives take as long as in every prediction on that cluster (`geartrain.perf.comm.on_topology`). Tensor parallelism of degree
-m cuts layers m ways: each data-parallel group is m times as small and carries 1/m of the bytes, m groups share the
-links, and four all-reduces of activations a layer stand in the way of computing. Pipelines cut the model into stages.
-Sharding within a node gathers there, and all-reduces the shards of gradients between nodes.
+F and B are a layer's forward and backward times, G its parameter all-gather and S its gradient reduce-scatter.
+Collective times come from the standard model (`geartrain.perf.comm.transfer_times`). With TP degree m, each data-parallel
+group is m times smaller and carries 1/m of the bytes, m groups share the links, and four activation all-reduces per
+layer block compute. Pipeline parallelism splits the model into stages. Hybrid sharding all-gathers within a node and
+all-reduces gradient shards between nodes.
 
-Source: the closed form is derived, from the workload that Fernandez and others, 2024, arXiv 2411.13055, measured.
-Simplified: embedding and scores are spread evenly over the layers, stages hand on activations in no time, a pipeline
-gathers once a step, and nothing but products computes.
+Source: derived for the workload measured by Fernandez and others, 2024, arXiv 2411.13055. Simplifications: the
+embedding and LM head are spread evenly over the layers, sends between stages take no time, a pipeline all-gathers once
+per step, and only matmuls take compute time.
 """
 
 from __future__ import annotations
@@ -24,54 +24,54 @@ from typing import Literal
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster import Cluster, Placement
-from geartrain.perf.comm.on_topology import together
+from geartrain.perf.comm.transfer_times import concurrent_collectives_time
 
-BYTES = 2  # of a parameter, a gradient, an activation on the wire: bf16
+ELEMENT_BYTES = 2  # parameters, gradients and activations are sent in bf16
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transformer:
-    """A decoder like Llama 2: gated maps, no biases, scores of their own.
+class DecoderShape:
+    """Dimensions of a Llama 2 style decoder: gated MLP, no biases, untied LM head.
 
     Args:
-        layers, width, inner: blocks, width, width between the gated maps.
-        keys: width of keys and values, less than `width` where heads share them.
-        vocabulary: tokens known.
+        num_layers, hidden_size, intermediate_size: Number of blocks, model dimension and MLP dimension.
+        kv_size: Dimension of keys and values; below `hidden_size` with grouped-query attention.
+        vocab_size: Vocabulary size.
     """
 
-    layers: int
-    width: int
-    inner: int
-    keys: int
-    vocabulary: int = 32_000
+    num_layers: int
+    hidden_size: int
+    intermediate_size: int
+    kv_size: int
+    vocab_size: int = 32_000
 
     @property
     def parameters(self) -> int:
-        """Of products: norms, a few thousand, are left out."""
-        block = 2 * self.width * (self.width + self.keys) + 3 * self.width * self.inner
-        return self.layers * block + 2 * self.vocabulary * self.width
+        """Number of weight-matrix parameters; normalization layers are ignored."""
+        block = 2 * self.hidden_size * (self.hidden_size + self.kv_size) + 3 * self.hidden_size * self.intermediate_size
+        return self.num_layers * block + 2 * self.vocab_size * self.hidden_size
 
-    def flop_per_token(self, length: int) -> float:
-        """Forward and backward of a token among `length`: 6 N + 12 layers * width * length."""
-        return 6.0 * self.parameters + 12.0 * self.layers * self.width * length
+    def flop_per_token(self, seq_len: int) -> float:
+        """Return forward and backward FLOPs per token: 6 N + 12 * num_layers * hidden_size * seq_len."""
+        return 6.0 * self.parameters + 12.0 * self.num_layers * self.hidden_size * seq_len
 
 
-SIZES: Mapping[str, Transformer] = {
-    "1b": Transformer(layers=22, width=2048, inner=5632, keys=2048),
-    "7b": Transformer(layers=32, width=4096, inner=11_008, keys=4096),
-    "13b": Transformer(layers=40, width=5120, inner=13_824, keys=5120),
-    "70b": Transformer(layers=80, width=8192, inner=28_672, keys=1024),
+SIZES: Mapping[str, DecoderShape] = {
+    "1b": DecoderShape(num_layers=22, hidden_size=2048, intermediate_size=5632, kv_size=2048),
+    "7b": DecoderShape(num_layers=32, hidden_size=4096, intermediate_size=11_008, kv_size=4096),
+    "13b": DecoderShape(num_layers=40, hidden_size=5120, intermediate_size=13_824, kv_size=5120),
+    "70b": DecoderShape(num_layers=80, hidden_size=8192, intermediate_size=28_672, kv_size=1024),
 }
 """Shapes of Llama 2 (Touvron et al. 2023, arXiv 2307.09288); it has none of 1 billion, whose shape is chosen."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Machines:
-    """What a model is trained on.
+class TrainingHardware:
+    """A cluster together with the matmul efficiency of its devices.
 
     Attributes:
-        cluster: any number of machines alike.
-        efficiency: share of a device's peak that products reach.
+        cluster: Homogeneous cluster with any number of nodes.
+        efficiency: Fraction of peak FLOP/s that matmuls achieve.
     """
 
     cluster: Cluster
@@ -84,20 +84,20 @@ class Machines:
         return max(rate for dtype, rate in flops.items() if dtype in ("bf16", "fp16"))
 
     @property
-    def devices(self) -> int:
-        """Of a machine."""
+    def devices_per_node(self) -> int:
+        """Number of devices in each node."""
         return self.cluster.nodes[0].devices_per_node
 
 
 @dataclass(frozen=True, kw_only=True)
-class Layout:
-    """How a model lies on ranks.
+class ShardedLayout:
+    """The parallelism degrees and sharding policy of a model.
 
     Args:
-        ranks: all of them; ranks / (tensor * pipeline) replicas.
+        ranks: World size. There are ranks / (tensor * pipeline) DP replicas.
         tensor, pipeline: degrees of tensor and of pipeline parallelism.
-        reshard: give up gathered parameters after forward, and gather them again in backward.
-        shards: "all": over all replicas; "node": over those of a node, and copies in every node.
+        reshard: Whether to free unsharded parameters after forward and all-gather them again in backward.
+        shards: "all" shards across all DP ranks; "node" shards within a node and replicates across nodes.
     """
 
     ranks: int
@@ -120,15 +120,15 @@ class Layout:
 
 @dataclass(frozen=True, kw_only=True)
 class ShardedStep:
-    """What a step takes, in seconds; compute, exposed and bubble add up to `time`.
+    """Breakdown of a sharded step in seconds: `compute`, `exposed` and `bubble` sum to `time`.
 
     Attributes:
-        compute: devices compute.
-        exposed: they stand still for communication.
-        bubble: they stand still because of the order of the pipeline.
-        communication: gathers, scatters and all-reduces, exposed or not.
-        tokens: of the whole step.
-        mfu: model FLOP per second over the peak of all devices.
+        compute: Compute time.
+        exposed: Time blocked on communication.
+        bubble: Pipeline bubble.
+        communication: Total time of all collectives, exposed or overlapped.
+        tokens: Tokens per step.
+        mfu: Model FLOPs utilization.
     """
 
     time: float
@@ -142,12 +142,12 @@ class ShardedStep:
 
 @dataclass(frozen=True, kw_only=True)
 class LayerTimes:
-    """Seconds of one layer.
+    """Compute and communication times of one layer, in seconds.
 
     Attributes:
-        forward, backward: computing and the all-reduces of activations in it.
-        compute: computing alone, both ways.
-        gather, scatter: of its parameters and its gradients.
+        forward, backward: Compute plus TP all-reduces of activations.
+        compute: Forward and backward compute only.
+        gather, scatter: Parameter all-gather and gradient reduce-scatter.
     """
 
     forward: float
@@ -158,99 +158,118 @@ class LayerTimes:
 
 
 def sharded_step(
-    model: Transformer, machines: Machines, layout: Layout, *, batch: float, length: int = 4096
+    model: DecoderShape, machines: TrainingHardware, layout: ShardedLayout, *, batch: float, seq_len: int = 4096
 ) -> ShardedStep:
-    """One step.
+    """Estimate the time breakdown of one sharded training step.
 
     Args:
-        batch: global, in sequences.
-        length: of a sequence, in tokens.
+        batch: Global batch size in sequences.
+        seq_len: Tokens per sequence.
     """
-    stages, layers = layout.pipeline, model.layers // layout.pipeline
-    if model.layers % stages or layers < 2:
-        raise ConfigurationError(f"{model.layers} layers cannot be cut into {stages} stages of two layers or more")
-    one = layer_times(model, machines, layout, batch=batch, length=length)
-    time = _forward(one, layers) + _backward(one, layers, layout.reshard)
-    compute = layers * one.compute
+    stages, layers = layout.pipeline, model.num_layers // layout.pipeline
+    if model.num_layers % stages or layers < 2:
+        raise ConfigurationError(f"{model.num_layers} layers cannot be cut into {stages} stages of two layers or more")
+    per_layer = layer_times(model, machines, layout, batch=batch, seq_len=seq_len)
+    time = _forward_time(per_layer, layers) + _backward_time(per_layer, layers, layout.reshard)
+    compute = layers * per_layer.compute
     samples = batch / layout.replicas
-    bubble = (stages - 1) / max(1.0, samples) * layers * (one.forward + one.backward)
+    bubble = (stages - 1) / max(1.0, samples) * layers * (per_layer.forward + per_layer.backward)
     gathers = 2 if layout.reshard else 1
-    activations = layers * (one.forward + one.backward - one.compute)
+    activations = layers * (per_layer.forward + per_layer.backward - per_layer.compute)
     total = time + bubble
-    tokens = batch * length
+    tokens = batch * seq_len
     return ShardedStep(
         time=total,
         compute=compute,
         exposed=time - compute,
         bubble=bubble,
-        communication=layers * (gathers * one.gather + one.scatter) + activations,
+        communication=layers * (gathers * per_layer.gather + per_layer.scatter) + activations,
         tokens=tokens,
-        mfu=model.flop_per_token(length) * tokens / (layout.ranks * machines.peak * total),
+        mfu=model.flop_per_token(seq_len) * tokens / (layout.ranks * machines.peak * total),
     )
 
 
-def _forward(one: LayerTimes, layers: int) -> float:
-    return one.gather + (layers - 1) * max(one.forward, one.gather) + one.forward
+def _forward_time(per_layer: LayerTimes, layers: int) -> float:
+    return per_layer.gather + (layers - 1) * max(per_layer.forward, per_layer.gather) + per_layer.forward
 
 
-def _backward(one: LayerTimes, layers: int, reshard: bool) -> float:
+def _backward_time(per_layer: LayerTimes, layers: int, reshard: bool) -> float:
     if not reshard:
-        return one.backward + (layers - 1) * max(one.backward, one.scatter) + one.scatter
-    middle = (layers - 2) * max(one.backward, one.scatter + one.gather)
-    return max(one.backward, one.gather) + middle + max(one.backward, one.scatter) + one.scatter
+        return per_layer.backward + (layers - 1) * max(per_layer.backward, per_layer.scatter) + per_layer.scatter
+    middle = (layers - 2) * max(per_layer.backward, per_layer.scatter + per_layer.gather)
+    return (
+        max(per_layer.backward, per_layer.gather)
+        + middle
+        + max(per_layer.backward, per_layer.scatter)
+        + per_layer.scatter
+    )
 
 
-def layer_times(model: Transformer, machines: Machines, layout: Layout, *, batch: float, length: int) -> LayerTimes:
-    """What each layer takes."""
-    tokens = batch / layout.replicas * length
-    flop = model.flop_per_token(length) / model.layers * tokens / layout.tensor
+def layer_times(
+    model: DecoderShape, machines: TrainingHardware, layout: ShardedLayout, *, batch: float, seq_len: int
+) -> LayerTimes:
+    """Estimate the compute and communication times of one layer."""
+    tokens = batch / layout.replicas * seq_len
+    flop = model.flop_per_token(seq_len) / model.num_layers * tokens / layout.tensor
     compute = flop / (machines.peak * machines.efficiency)
-    activations = 2 * _activations(machines.cluster, layout.tensor, round(tokens * model.width))
-    numel, sharing = shard_numel(model, machines, layout), _sharing(machines, layout)
-    gather, scatter = (_together(machines.cluster, kind, sharing, numel) for kind in ("all_gather", "reduce_scatter"))
-    copies = _copies(machines, layout)
+    activations = 2 * _tp_all_reduce_time(machines.cluster, layout.tensor, round(tokens * model.hidden_size))
+    numel, shard_groups = shard_numel(model, machines, layout), _shard_groups(machines, layout)
+    gather, scatter = (
+        _concurrent_collective_time(machines.cluster, kind, shard_groups, numel)
+        for kind in ("all_gather", "reduce_scatter")
+    )
+    replica_groups = _replica_groups(machines, layout)
     return LayerTimes(
         forward=compute / 3 + activations,
         backward=compute * 2 / 3 + activations,
         compute=compute,
         gather=gather,
-        scatter=scatter + (_together(machines.cluster, "all_reduce", copies, numel) if copies else 0.0),
+        scatter=scatter
+        + (
+            _concurrent_collective_time(machines.cluster, "all_reduce", replica_groups, numel)
+            if replica_groups
+            else 0.0
+        ),
     )
 
 
-def shard_numel(model: Transformer, machines: Machines, layout: Layout) -> int:
-    """Elements of a layer that a rank keeps."""
-    return round(model.parameters / model.layers / layout.tensor / len(_sharing(machines, layout)[0]))
+def shard_numel(model: DecoderShape, machines: TrainingHardware, layout: ShardedLayout) -> int:
+    """Return the number of elements in one rank's shard of a layer."""
+    return round(model.parameters / model.num_layers / layout.tensor / len(_shard_groups(machines, layout)[0]))
 
 
-def _sharing(machines: Machines, layout: Layout) -> tuple[range, ...]:
-    """The ranks of a stage that share the parameters of a layer: one group for each part of a tensor."""
+def _shard_groups(machines: TrainingHardware, layout: ShardedLayout) -> tuple[range, ...]:
+    """Return the rank groups of a stage across which a layer is sharded, one per TP rank."""
     ranks = layout.tensor * layout.replicas
     if layout.shards == "node":
-        ranks = min(ranks, max(layout.tensor, machines.devices))
+        ranks = min(ranks, max(layout.tensor, machines.devices_per_node))
     return tuple(range(first, ranks, layout.tensor) for first in range(layout.tensor))
 
 
-def _copies(machines: Machines, layout: Layout) -> tuple[range, ...]:
-    """The ranks that keep the same shard: one group for each shard, none where the model is there once."""
-    shards = layout.tensor * len(_sharing(machines, layout)[0])
+def _replica_groups(machines: TrainingHardware, layout: ShardedLayout) -> tuple[range, ...]:
+    """Return the groups of ranks that hold the same shard; empty if nothing is replicated."""
+    shards = layout.tensor * len(_shard_groups(machines, layout)[0])
     ranks = layout.tensor * layout.replicas
     return tuple(range(first, ranks, shards) for first in range(shards)) if ranks > shards else ()
 
 
 @lru_cache(maxsize=4096)
-def _together(cluster: Cluster, kind: str, groups: tuple[range, ...], numel: int) -> float:
-    """A collective of all groups at once, for `numel` elements that each rank keeps."""
-    shares = 1 if kind == "all_reduce" else len(groups[0])
-    return together(_place(cluster, groups[-1][-1] + 1), kind, numel * shares * BYTES, groups, BYTES)
+def _concurrent_collective_time(cluster: Cluster, kind: str, groups: tuple[range, ...], numel: int) -> float:
+    """Return the seconds of a collective run by all groups at once, on shards of `numel` elements."""
+    num_shards = 1 if kind == "all_reduce" else len(groups[0])
+    return concurrent_collectives_time(
+        _placement(cluster, groups[-1][-1] + 1), kind, numel * num_shards * ELEMENT_BYTES, groups, ELEMENT_BYTES
+    )
 
 
 @lru_cache(maxsize=4096)
-def _activations(cluster: Cluster, tensor: int, numel: int) -> float:
-    """An all-reduce of activations among the ranks of a layer."""
-    return together(_place(cluster, tensor), "all_reduce", numel * BYTES, [range(tensor)], BYTES)
+def _tp_all_reduce_time(cluster: Cluster, tensor: int, numel: int) -> float:
+    """Return the seconds of an activation all-reduce within a TP group."""
+    return concurrent_collectives_time(
+        _placement(cluster, tensor), "all_reduce", numel * ELEMENT_BYTES, [range(tensor)], ELEMENT_BYTES
+    )
 
 
 @lru_cache(maxsize=64)
-def _place(cluster: Cluster, ranks: int) -> Placement:
+def _placement(cluster: Cluster, ranks: int) -> Placement:
     return Placement(cluster, ranks)

@@ -1,8 +1,8 @@
-"""What SPP's examples come to: list ordering on given times, and what the order of devices is worth.
+"""Reproduce SPP's examples: list scheduling with given times, and the benefit of device ordering.
 
-iteration_time  T of list ordering                                                        seconds
-bound_used      T / ((M + 4N - 4) C + max A), at most 1
-order_gain      T of the best plan in the order of the devices' numbers / T of the best plan in SPP's order
+iteration_time      T under list scheduling, in seconds
+fraction_of_bound   T / ((M + 4N - 4) C + max A), at most 1
+order_gain          T of the best plan in device-index order / T of the best plan in SPP's order
 """
 
 from __future__ import annotations
@@ -10,33 +10,35 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from geartrain.distributed.parallel.uneven.device_order import min_cut_order
-from geartrain.distributed.parallel.uneven.list_scheduling import Channel, Times, list_order
-from geartrain.distributed.parallel.uneven.partitioner import UniformPrices, partition
+from geartrain.distributed.parallel.uneven.list_scheduling import ChannelTimes, MicrobatchTimes, list_schedule
+from geartrain.distributed.parallel.uneven.partitioner import UniformStageCosts, partition_stages
 
 
 def iteration_time(
     *, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int
 ) -> float:
-    """Seconds of one iteration by list ordering.
+    """Return the seconds of one pipeline iteration under list scheduling.
 
     Args:
-        forward, backward: of each stage for a micro-batch.
-        channel: of each channel for a micro-batch, each way; half duplex.
-        micro_batches: M.
+        forward, backward: Seconds per micro-batch of each stage.
+        channel: Seconds per micro-batch and direction on each half-duplex channel.
+        num_microbatches: M.
     """
-    return list_order(_times(forward, backward, channel), num_microbatches).total
+    return list_schedule(_times(forward, backward, channel), num_microbatches).total
 
 
-def bound_used(*, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int) -> float:
-    """How much of its bound list ordering takes; arguments as for `iteration_time`."""
+def fraction_of_bound(
+    *, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int
+) -> float:
+    """Return the iteration time divided by its upper bound. Arguments are as in `iteration_time`."""
     times = _times(forward, backward, channel)
-    return list_order(times, num_microbatches).total / times.bound(num_microbatches)
+    return list_schedule(times, num_microbatches).total / times.makespan_bound(num_microbatches)
 
 
-def _times(forward: Sequence[float], backward: Sequence[float], channel: float) -> Times:
-    channels = (Channel(channel, channel),) * (len(forward) - 1)
+def _times(forward: Sequence[float], backward: Sequence[float], channel: float) -> MicrobatchTimes:
+    channels = (ChannelTimes(channel, channel),) * (len(forward) - 1)
     sums = (0.0,) * len(forward)
-    return Times(forward=tuple(forward), backward=tuple(backward), channels=channels, sums=sums)
+    return MicrobatchTimes(forward=tuple(forward), backward=tuple(backward), channels=channels, all_reduce_times=sums)
 
 
 def order_gain(
@@ -49,33 +51,35 @@ def order_gain(
     stages: int,
     num_microbatches: int,
 ) -> float:
-    """How many times as long a planner takes that leaves devices in the order of their numbers.
+    """Return the speedup of SPP's device ordering over ordering devices by index.
 
     Args:
-        work: seconds of one part forward for a micro-batch; all are alike, and backward takes twice as long.
-        handed_on: bytes that each part hands on for a micro-batch; as many come back.
-        places: of each device, a letter; devices at one place have fast wires.
-        fast, slow: bytes per second within a place and between places.
-        stages: of the pipeline, without replicas.
-        micro_batches: M.
+        work: Forward seconds per block and micro-batch; backward takes twice as long.
+        output_bytes: Output activation bytes of each block per micro-batch; gradients are the same size.
+        placement: One letter per device. Devices with the same letter have fast links.
+        fast, slow: Bytes per second within and between such groups.
+        stages: Number of pipeline stages, without replication.
+        num_microbatches: M.
     """
-    rates = [[0.0 if a == b else fast if placement[a] == placement[b] else slow for b in range(len(placement))]
+    bandwidths = [[0.0 if a == b else fast if placement[a] == placement[b] else slow for b in range(len(placement))]
              for a in range(len(placement))]  # fmt: skip
-    parts = len(output_bytes)
-    prices = UniformPrices([work] * parts, [2 * work] * parts, output_bytes, output_bytes, [0.0] * parts, rates)
-    blind = _time(prices, range(len(placement)), stages, num_microbatches)
-    return blind / _time(prices, min_cut_order(rates), stages, num_microbatches)
+    num_blocks = len(output_bytes)
+    costs = UniformStageCosts(
+        [work] * num_blocks, [2 * work] * num_blocks, output_bytes, output_bytes, [0.0] * num_blocks, bandwidths
+    )
+    naive_time = _planned_time(costs, range(len(placement)), stages, num_microbatches)
+    return naive_time / _planned_time(costs, min_cut_order(bandwidths), stages, num_microbatches)
 
 
-def _time(prices: UniformPrices, order: Sequence[int], stages: int, micro_batches: int) -> float:
-    """By list ordering, on the plan of dynamic programming."""
-    plan, _ = partition(prices, order, stages, micro_batches, replicate=False)
-    pieces = plan.pieces
-    work = [prices.work(span, plan.ranks_of(piece)) for piece, span in enumerate(pieces)]
+def _planned_time(costs: UniformStageCosts, order: Sequence[int], stages: int, micro_batches: int) -> float:
+    """Partition the model by dynamic programming and return its list-scheduled iteration time."""
+    plan, _ = partition_stages(costs, order, stages, micro_batches, replicate=False)
+    chunks = plan.chunks
+    work = [costs.compute_times(span, plan.ranks_of(chunk)) for chunk, span in enumerate(chunks)]
     channels = tuple(
-        prices.channel(span.stop, plan.ranks_of(piece), plan.ranks_of(piece + 1))
-        for piece, span in enumerate(pieces[:-1])
+        costs.channel(span.stop, plan.ranks_of(chunk), plan.ranks_of(chunk + 1))
+        for chunk, span in enumerate(chunks[:-1])
     )
     forward, backward = zip(*work, strict=True)
-    times = Times(forward=forward, backward=backward, channels=channels, sums=(0.0,) * stages)
-    return list_order(times, micro_batches).total
+    times = MicrobatchTimes(forward=forward, backward=backward, channels=channels, all_reduce_times=(0.0,) * stages)
+    return list_schedule(times, micro_batches).total

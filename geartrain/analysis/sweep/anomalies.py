@@ -8,7 +8,7 @@ from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.sweep.axis import OPTION_PREFIX, RUN_KEYS, AxisValue, SweepAxis
 from geartrain.analysis.sweep.grid import SweepGrid, SweepPoint
 from geartrain.perf.compute.compute import Roofline
-from geartrain.training.core.strategy_format import written
+from geartrain.training.core.strategy_format import format_options
 
 _EQUAL_TOLERANCE = 1e-9
 """Relative difference below which step times are equal up to rounding error."""
@@ -127,22 +127,22 @@ def _relative_change(before: Prediction, after: Prediction) -> float:
 
 def _explain_no_effect(axis: SweepAxis, curve: Sequence[Prediction]) -> str:
     prediction, key = curve[0], axis.key
-    placement = prediction.question.place()
+    placement = prediction.spec.placement()
     if key.startswith(OPTION_PREFIX):
-        if key.removeprefix(OPTION_PREFIX) not in written(prediction.question.strategy):
+        if key.removeprefix(OPTION_PREFIX) not in format_options(prediction.spec.strategy):
             return "it has no such option"
         return "its analytical model does not depend on it here"
     if key.startswith(("links", "intra_node", "core", "topology")):
         if key.startswith(("links", "core", "topology.link")) and placement.num_nodes == 1:
             return "all ranks are on one node"
-        if not prediction.bytes_per_rank and not prediction.busiest:
+        if not prediction.bytes_per_rank and not prediction.max_bytes_sent:
             return "it sends nothing"
         if not any(other.exposed_communication for other in curve):
             return "all communication is hidden behind compute"
         return "another link is the bottleneck"
     if key in ("device.flops", "device.memory_bandwidth", "device.launch_overhead"):
-        if not isinstance(prediction.question.model, Roofline):
-            return f"compute times come from {prediction.question.model}, not from the device"
+        if not isinstance(prediction.spec.compute_model, Roofline):
+            return f"compute times come from {prediction.spec.compute_model}, not from the device"
         if prediction.exposed_communication > prediction.compute:
             return "communication is the bottleneck, and compute is hidden behind it"
         return "another limit of the device is the bottleneck in every layer"

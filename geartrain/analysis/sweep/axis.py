@@ -15,11 +15,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from geartrain.analysis.predict.change import KEYS, changed
-from geartrain.common.errors import ConfigurationError, UnitError, nearest
-from geartrain.common.resource_limits import MOST, MOST_RANKS, check_whole
-from geartrain.common.spec_string import number, whole_number
-from geartrain.common.units import QUANTITIES, QuantityName, format_exact, format_rate, format_size, format_time
+from geartrain.analysis.predict.cluster_edits import CLUSTER_SETTERS, with_cluster_value
+from geartrain.common.errors import ConfigurationError, UnitError, closest_name
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS, check_int_range
+from geartrain.common.spec_string import parse_float, parse_int
+from geartrain.common.units import QUANTITIES, QuantityName, format_bandwidth, format_exact, format_size, format_time
 from geartrain.perf.cluster.spec import Cluster
 
 AxisValue = float | int | str
@@ -82,7 +82,7 @@ class SweepAxis:
             return value
         match self.quantity:
             case "rate":
-                return format_rate(value, "B" if self.key.startswith("device") else "bit")
+                return format_bandwidth(value, "B" if self.key.startswith("device") else "bit")
             case "time":
                 return format_time(value)
             case "size":
@@ -119,10 +119,10 @@ def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
     if axis.key in RUN_KEYS or axis.key.startswith(OPTION_PREFIX):
         return
     quantity = _quantity_at(cluster, axis.key)
-    if axis.key not in KEYS and quantity and quantity != axis.quantity:
+    if axis.key not in CLUSTER_SETTERS and quantity and quantity != axis.quantity:
         raise UnitError(f"--vary {axis.key} takes a {quantity} with its unit, like {QUANTITIES[quantity].example!r}")
     for value in (axis.values[0], axis.values[-1]):
-        changed(cluster, axis.key, value)
+        with_cluster_value(cluster, axis.key, value)
 
 
 def _quantity_at(cluster: Cluster, key: str) -> QuantityName | None:
@@ -137,10 +137,10 @@ def _quantity_at(cluster: Cluster, key: str) -> QuantityName | None:
 
 
 def _check_key(key: str) -> None:
-    known = (*RUN_KEYS, *KEYS)
+    known = (*RUN_KEYS, *CLUSTER_SETTERS)
     if key in known or key.startswith(OPTION_PREFIX) or "." in key:
         return
-    suggestion = nearest(key, known)
+    suggestion = closest_name(key, known)
     hint = f"; did you mean {suggestion!r}?" if suggestion else ""
     raise ConfigurationError(
         f"--vary {key!r} cannot be varied{hint}\n"
@@ -161,7 +161,7 @@ def _parse_range(key: str, text: str) -> SweepAxis:
         raise ConfigurationError(f"--vary {key}={text}: a range goes from a number to a number")
     if not low < high:
         raise ConfigurationError(f"--vary {key}={text}: a range rises; give the smaller value first")
-    is_integer = isinstance(low, int) and isinstance(high, int) and key not in KEYS
+    is_integer = isinstance(low, int) and isinstance(high, int) and key not in CLUSTER_SETTERS
     if not count and is_integer:
         return _validate_values(SweepAxis(key, _doubling_values(int(low), int(high)), quantity))
     values: Sequence[AxisValue] = _spaced_values(float(low), float(high), _parse_count(key, text, count))
@@ -202,7 +202,7 @@ def _doubling_values(low: int, high: int) -> tuple[int, ...]:
 
 def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
     """Parse a number, a number with a unit, or a string. Return the value and its physical quantity."""
-    for parse in (whole_number, number):
+    for parse in (parse_int, parse_float):
         try:
             return parse(text), None
         except ValueError:
@@ -220,7 +220,7 @@ def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
 def _common_quantity(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
     """Return the quantity that all values share. Raises `UnitError` if they differ or do not suit `key`."""
     expected = _QUANTITY_BY_KEY.get(key)
-    if key in KEYS or key in RUN_KEYS:
+    if key in CLUSTER_SETTERS or key in RUN_KEYS:
         wrong = next((quantity for quantity in quantities if quantity != expected), expected)
         if wrong != expected or (None in quantities and expected):
             requirement = (
@@ -236,9 +236,15 @@ def _validate_values(axis: SweepAxis) -> SweepAxis:
     if axis.key in RUN_KEYS:
         if not (axis.is_integer and min(map(int, axis.values)) >= 1):
             raise ConfigurationError(f"--vary {axis.key}: takes integers from 1 on")
-        check_whole(f"--vary {axis.key}:", max(map(int, axis.values)), most=MOST_RANKS if axis.key == "ranks" else MOST)
-    if axis.key in KEYS and not axis.is_numeric:
+        check_int_range(
+            f"--vary {axis.key}:",
+            max(map(int, axis.values)),
+            maximum=MAX_RANKS if axis.key == "ranks" else MAX_INT_OPTION,
+        )
+    if axis.key in CLUSTER_SETTERS and not axis.is_numeric:
         raise ConfigurationError(f"--vary {axis.key}: takes numbers, not {axis.values[0]!r}")
-    if axis.key in KEYS and axis.quantity is None:  # a scale factor is continuous even if its values are integers
+    if (
+        axis.key in CLUSTER_SETTERS and axis.quantity is None
+    ):  # a scale factor is continuous even if its values are integers
         return replace(axis, values=tuple(float(value) for value in axis.values))
     return axis

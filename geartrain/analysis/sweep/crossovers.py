@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
-from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.bottleneck import single_node_spec
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.question import Question
-from geartrain.analysis.predict.words import one_node
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
 from geartrain.analysis.sweep.grid import ONE_NODE, Crossover, SweepGrid, SweepPoint, apply_coords
 from geartrain.common.errors import GeartrainError
@@ -23,7 +23,7 @@ AxisPredictor = Callable[[AxisValue], Prediction]
 """A function from a value of the first axis to the prediction at that value."""
 
 
-def find_crossovers(grid: SweepGrid, base_specs: Sequence[Question], weak_scaling: bool) -> Iterator[Crossover]:
+def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling: bool) -> Iterator[Crossover]:
     """Yield the crossovers between adjacent points of a numeric first axis, by bisecting the analytical model.
 
     Args:
@@ -99,17 +99,17 @@ def _ranking_key(prediction: Prediction) -> tuple[bool, float]:
 
 
 def _strategy_predictor(
-    spec: Question, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
+    spec: RunSpec, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
 ) -> AxisPredictor:
     return lambda value: predict(apply_coords(spec, axes, {axes[0].key: value, **fixed}, weak_scaling))
 
 
 def _one_node_predictor(
-    spec: Question, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
+    spec: RunSpec, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
 ) -> AxisPredictor:
     def predict_at(value: AxisValue) -> Prediction:
         point_spec = apply_coords(spec, axes, {axes[0].key: value, **fixed}, weak_scaling)
-        return predict(one_node(point_spec) or point_spec)
+        return predict(single_node_spec(point_spec) or point_spec)
 
     return predict_at
 

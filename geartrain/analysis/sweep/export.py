@@ -13,7 +13,7 @@ from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.sweep.figures import curve_figures, winner_map_figure
 from geartrain.analysis.sweep.grid import Crossover, SweepGrid, SweepPoint
 from geartrain.analysis.sweep.page import sweep_html
-from geartrain.perf.trace.files import readable
+from geartrain.perf.trace.files import pretty_json
 
 FORMAT_VERSION = 1
 """Format version of sweep.json."""
@@ -45,7 +45,7 @@ def export_files(grid: SweepGrid, title: str, setup: str) -> dict[str, bytes]:
     The files are index.html, sweep.json, sweep.csv, curves.svg (for a numeric first axis) and map.svg (for two axes).
     """
     files = {
-        "sweep.json": readable(as_json(grid)),
+        "sweep.json": pretty_json(as_json(grid)),
         "sweep.csv": as_csv(grid).encode(),
         "index.html": sweep_html(grid, title, setup).encode(),
     }

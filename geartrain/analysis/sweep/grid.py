@@ -6,20 +6,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
 
-from geartrain.analysis.predict.change import changed
-from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.bottleneck import single_node_spec
+from geartrain.analysis.predict.cluster_edits import with_cluster_value
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.question import Question
-from geartrain.analysis.predict.words import one_node
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.sweep.axis import OPTION_PREFIX, AxisValue, SweepAxis
 from geartrain.common.errors import GeartrainError
-from geartrain.training.core.strategy_parse import build
-from geartrain.training.core.strategy_format import written
+from geartrain.training.core.strategy_format import format_options
+from geartrain.training.core.strategy_parse import build_strategy
 
 ONE_NODE = "one node"
 """Name of the single-node baseline in tables and charts."""
 
-PredictFn = Callable[[Question], Prediction]
+PredictFn = Callable[[RunSpec], Prediction]
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class SweepGrid:
 
 
 def evaluate_grid(
-    base_specs: Sequence[Question],
+    base_specs: Sequence[RunSpec],
     axes: Sequence[SweepAxis],
     *,
     predict_fn: PredictFn,
@@ -106,15 +106,15 @@ def evaluate_grid(
 
 
 def apply_coords(
-    spec: Question, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], weak_scaling: bool
-) -> Question:
+    spec: RunSpec, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], weak_scaling: bool
+) -> RunSpec:
     """Return `spec` with all axis values applied. Ranks come first, because the global batch depends on them."""
     for axis in sorted(axes, key=lambda axis: axis.key != "ranks"):
         spec = _apply_value(spec, axis, coords[axis.key], weak_scaling)
     return spec
 
 
-def _apply_value(spec: Question, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> Question:
+def _apply_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> RunSpec:
     """Return `spec` with one axis value applied. A strategy that lacks a swept option is left unchanged."""
     if axis.key == "ranks":
         batch = spec.batch * int(value) // spec.ranks if weak_scaling else spec.batch
@@ -125,18 +125,18 @@ def _apply_value(spec: Question, axis: SweepAxis, value: AxisValue, weak_scaling
         return replace(spec, batch=int(value) * spec.ranks)
     if axis.key.startswith(OPTION_PREFIX):
         return _apply_option(spec, axis, value)
-    return replace(spec, cluster=changed(spec.cluster, axis.key, value))
+    return replace(spec, cluster=with_cluster_value(spec.cluster, axis.key, value))
 
 
-def _apply_option(spec: Question, axis: SweepAxis, value: AxisValue) -> Question:
-    name, options = axis.key.removeprefix(OPTION_PREFIX), written(spec.strategy)
+def _apply_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> RunSpec:
+    name, options = axis.key.removeprefix(OPTION_PREFIX), format_options(spec.strategy)
     if name not in options:
         return spec
-    return replace(spec, strategy=build(type(spec.strategy), {**options, name: axis.format_option(value)}))
+    return replace(spec, strategy=build_strategy(type(spec.strategy), {**options, name: axis.format_option(value)}))
 
 
 def _evaluate_point(
-    base_specs: Sequence[Question],
+    base_specs: Sequence[RunSpec],
     axes: Sequence[SweepAxis],
     coords: Mapping[str, AxisValue],
     predict_fn: PredictFn,
@@ -154,6 +154,6 @@ def _evaluate_point(
     return SweepPoint(coords, tuple(predictions), baseline)
 
 
-def _predict_one_node(spec: Question) -> Prediction | None:
-    baseline_spec = one_node(spec)
+def _predict_one_node(spec: RunSpec) -> Prediction | None:
+    baseline_spec = single_node_spec(spec)
     return predict(baseline_spec) if baseline_spec else None

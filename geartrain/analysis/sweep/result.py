@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.report.answer import Answer, Line, Part
+from geartrain.analysis.report.result import DisplayItem, Paragraph, Result
 from geartrain.analysis.sweep.export import export_files
 from geartrain.analysis.sweep.grid import SweepGrid
 from geartrain.analysis.sweep.page import sweep_html
@@ -19,7 +19,7 @@ MAX_PRINTED_ROWS = 60
 
 
 @dataclass(frozen=True, repr=False)
-class Sweep(Answer):
+class Sweep(Result):
     """The result of a parameter sweep.
 
     Attributes:
@@ -34,14 +34,14 @@ class Sweep(Answer):
     setup: str
     estimator: str
 
-    def parts(self) -> Iterator[Part]:
+    def display_items(self) -> Iterator[DisplayItem]:
         """Yield the throughput table, the summary, the warnings and the errors."""
         if len(self.grid.points) <= MAX_PRINTED_ROWS:
             yield sweep_table(self.grid, f"{self.title}, {self.estimator}")
-            yield Line(TABLE_FOOTNOTE, "dim")
-        yield from (Line(line[:1].upper() + line[1:]) for line in summarize_sweep(self.grid))
-        yield from (Line(f"note: {line}", "yellow") for line in self.grid.warnings)
-        yield from (Line(line, "red") for line in dict.fromkeys(self._error_messages()))
+            yield Paragraph(TABLE_FOOTNOTE, "dim")
+        yield from (Paragraph(line[:1].upper() + line[1:]) for line in summarize_sweep(self.grid))
+        yield from (Paragraph(f"note: {line}", "yellow") for line in self.grid.warnings)
+        yield from (Paragraph(line, "red") for line in dict.fromkeys(self._error_messages()))
 
     def _error_messages(self) -> list[str]:
         """Return the error message of each failed prediction, prefixed with its strategy."""
@@ -64,5 +64,5 @@ class Sweep(Answer):
     def files(self) -> Mapping[str, bytes]:
         return export_files(self.grid, self.title, self.setup)
 
-    def page(self) -> str:
+    def to_html(self) -> str:
         return sweep_html(self.grid, self.title, self.setup)

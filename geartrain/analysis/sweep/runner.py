@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from geartrain.analysis.predict.closed import predict
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.sweep.anomalies import find_anomalies
 from geartrain.analysis.sweep.axis import SweepAxis
 from geartrain.analysis.sweep.crossovers import find_crossovers
@@ -14,7 +14,7 @@ from geartrain.analysis.sweep.grid import PredictFn, SweepGrid, evaluate_grid
 
 
 def run_sweep(
-    base_specs: Sequence[Question],
+    base_specs: Sequence[RunSpec],
     axes: Sequence[SweepAxis],
     *,
     predict_fn: PredictFn = predict,

@@ -6,7 +6,7 @@ from rich import box
 from rich.table import Table
 
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.table import number
+from geartrain.analysis.predict.table import format_number
 from geartrain.analysis.sweep.grid import ONE_NODE, SweepGrid
 
 TABLE_FOOTNOTE = 'Samples per second. "*": fastest that fits into memory; "!": does not fit; "-": cannot be predicted.'
@@ -35,4 +35,4 @@ def format_throughput(prediction: Prediction | str | None) -> str:
     """Format samples per second, with "!" if the run does not fit into memory, or "-" if there is no prediction."""
     if not isinstance(prediction, Prediction):
         return "-"
-    return number(prediction.throughput) + ("" if prediction.fits else " !")
+    return format_number(prediction.throughput) + ("" if prediction.fits else " !")

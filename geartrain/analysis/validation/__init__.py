@@ -1,1 +1,1 @@
-"""How far predictions can be believed: simulated against emulated and real runs, and against published figures."""
+"""Validate predictions against emulated runs, real runs and published results."""

@@ -1,4 +1,4 @@
-"""The functions that figures may be predicted by. A file of figures names one; any other needs the user's trust."""
+"""Allow-list of prediction functions that study files may name. Others require `--trust`."""
 
 from __future__ import annotations
 
@@ -8,42 +8,48 @@ from typing import Any
 
 from geartrain.common.usercode.trust import check_may_run
 
-FUNCTIONS: Mapping[str, tuple[str, ...]] = {
-    "geartrain.distributed.averaging.mixing": ("gap", "squared_contraction"),
-    "geartrain.analysis.planner.lemmas": ("devices_for", "efficiency", "overhead_for", "servers_for", "speedup"),
+ALLOWED_FUNCTIONS: Mapping[str, tuple[str, ...]] = {
+    "geartrain.distributed.averaging.mixing": ("graph_spectral_gap", "squared_contraction"),
+    "geartrain.analysis.planner.lemmas": (
+        "efficiency",
+        "max_efficient_devices",
+        "max_overhead",
+        "min_servers",
+        "speedup",
+    ),
     "geartrain.analysis.studies.apam_speedup": ("speedup", "sync_epoch_time"),
     "geartrain.analysis.studies.convolution_choice": ("fast_layers_ratio", "fft_workspace_ratio", "throughput_ratio"),
     "geartrain.analysis.studies.dear_figures": ("all_reduce_time", "gain_over_buckets", "ideal_gain"),
     "geartrain.analysis.studies.dlrm": ("kernels_error",),
-    "geartrain.analysis.studies.gains": ("gain_of", "throughput_gain"),
-    "geartrain.analysis.studies.gear_figures": ("balanced_speed", "mesh_bytes", "two_gears"),
+    "geartrain.analysis.studies.gains": ("adascale_gain", "throughput_gain"),
+    "geartrain.analysis.studies.gear_figures": ("balanced_ratio", "boundary_bytes", "two_gear_cycle_time"),
     "geartrain.analysis.studies.interconnects": (
         "bus_bandwidth",
         "efficiency_ratio",
         "precision_bytes",
         "precision_gain_ratio",
-        "processes_gain",
-        "processes_gain_ratio",
-        "throughput_for_money",
+        "multiprocess_speedup",
+        "multiprocess_speedup_ratio",
+        "throughput_per_dollar_ratio",
         "throughput_ratio",
     ),
     "geartrain.analysis.studies.krasulina": ("error",),
     "geartrain.analysis.studies.llm_scaling": (
         "best_mfu",
-        "exposed_beyond",
+        "max_ranks_with_hidden_gathers",
         "flop_per_token",
         "power_ratio",
         "strong_mfu",
-        "tensor_gain",
+        "tp_speedup",
         "throughput_change",
         "throughput_gain",
         "token_rate",
         "tokens_per_joule",
     ),
     "geartrain.analysis.studies.measured_devices": ("profiled_step_time", "step_time"),
-    "geartrain.analysis.studies.peer_links": ("slowest_rate",),
+    "geartrain.analysis.studies.peer_links": ("slowest_pair_bandwidth",),
     "geartrain.analysis.studies.servers": ("efficiency", "fewest_servers", "parameter_bytes", "round_time", "speedup"),
-    "geartrain.analysis.studies.spp_figures": ("bound_used", "iteration_time", "order_gain"),
+    "geartrain.analysis.studies.spp_figures": ("fraction_of_bound", "iteration_time", "order_gain"),
     "geartrain.analysis.studies.switchml_figures": ("elements_per_second", "gain_over_ring", "images_per_second"),
     "geartrain.analysis.validation.quantities": (
         "bus_bandwidth",
@@ -64,13 +70,13 @@ FUNCTIONS: Mapping[str, tuple[str, ...]] = {
         "traffic_factor",
     ),
 }
-"""Module -> its functions for figures. All take plain values, and read, write and start nothing."""
+"""Allowed function names by module. All take plain values, do no I/O and start no processes."""
 
 
-def function_named(text: str) -> Callable[..., Any]:
-    """The function that "module:function" names; ConfigurationError for one that is not listed, without --trust."""
+def resolve_function(text: str) -> Callable[..., Any]:
+    """Import "module:function". Raises `ConfigurationError` if it is unlisted and `--trust` is not set."""
     module, _, name = text.partition(":")
-    if name not in FUNCTIONS.get(module, ()):
+    if name not in ALLOWED_FUNCTIONS.get(module, ()):
         check_may_run(f"the function {text}")
-    found: Callable[..., Any] = getattr(importlib.import_module(module), name)
-    return found
+    function: Callable[..., Any] = getattr(importlib.import_module(module), name)
+    return function

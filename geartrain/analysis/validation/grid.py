@@ -1,15 +1,16 @@
-"""What is simulated and run, to compare both: cases, fixed in a file before anything is measured.
+"""Validation cases to simulate and measure, fixed in a TOML file before any measurement.
 
     seed = 0
-    [trust]    factor = 5.0, host_busy = 0.8
-    [bars]     trustworthy = 0.5, median = 0.05, worst = 0.12, tie = 0.03
-    [wire]     latency, mtu, header, framing: of a cluster's wires, as in a cluster file; `rate` comes from the grid
-    [[task]]   task = "characters", samples = 1, flops = "1 GFLOP/s"    of an emulated device, for that task
-    [[grid]]   name, engine, tasks, strategies, workers, rates, steps, samples, quick, judged, overrides
+    [trust]        factor = 5.0, host_busy = 0.8
+    [thresholds]   trustworthy = 0.5, median = 0.05, worst = 0.12, tie = 0.03
+    [link]         latency and mtu, as in a cluster file; the bandwidth comes from the grid
+    [[task]]       task = "characters", batch_per_worker = 1, flops = "1 GFLOP/s" (of the emulated device)
+    [[grid]]       name, engine, tasks, strategies, workers, bandwidths, steps, batch_per_worker, quick, judged,
+                   overrides
 
-A grid is the product of its tasks, strategies, numbers of workers and rates. The global batch is `samples` for each
-worker, so that computing takes the same time whatever the number of workers. `engine = "emulated"` builds a star of
-`rate`; `engine = "real"` runs on this machine and has no rates.
+A grid is the Cartesian product of its tasks, strategies, worker counts and bandwidths. The per-worker batch size is
+fixed, so compute time does not depend on the number of workers. `engine = "emulated"` builds a star topology for each
+bandwidth; `engine = "real"` runs on this machine and takes no bandwidths.
 """
 
 from __future__ import annotations
@@ -24,41 +25,41 @@ from pydantic import BeforeValidator, Field, ValidationError
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.read import read_toml
-from geartrain.common.resource_limits import MOST, MOST_RANKS, MOST_SEED
-from geartrain.common.units import format_rate, parse_flops, parse_rate, parse_size, parse_time
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS, MAX_SEED
+from geartrain.common.units import format_bandwidth, parse_bandwidth, parse_flops, parse_size, parse_time
 from geartrain.common.usercode.trust import named_by_data
-from geartrain.perf.cluster import Cluster, Device, NodeGroup, Star, Wire, load_cluster
-from geartrain.perf.cluster.fields import Spec
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star, load_cluster
+from geartrain.perf.cluster.fields import FrozenSpec
 from geartrain.perf.cluster.overrides import Overrides
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 
 GRID_FILE = "emulated-grid.toml"
-"""In the folder of validation files."""
+"""Name of the grid file in the studies folder."""
 
-FOLDER = Path(__file__).parents[1] / "studies"
-"""The project's validation files, where the package lies in a checkout."""
+STUDIES_DIR = Path(__file__).parents[1] / "studies"
+"""Folder of the bundled validation files."""
 
 
-class Trust(Spec):
-    """When a cell measures the network and not the host.
+class TrustCriteria(FrozenSpec):
+    """Conditions under which an emulated run measures the network rather than the host.
 
     Attributes:
-        factor: times that the bandwidth term must be as long as a collective of 4-byte messages.
-        host_busy: share of the host's cores in use, which must be less; above 1 it never matters.
+        factor: Minimum ratio of the bandwidth term to the time of a collective of 4-byte messages.
+        host_busy: Upper limit on the fraction of host cores in use; values above 1 disable the check.
     """
 
     factor: Annotated[float, Field(gt=0)] = 5.0
     host_busy: Annotated[float, Field(gt=0)] = 0.8
 
 
-class Bars(Spec):
-    """What must be reached; fractions.
+class AccuracyThresholds(FrozenSpec):
+    """Thresholds that a validation grid must meet, as fractions.
 
     Attributes:
-        trustworthy: of the cells, at least.
-        median, worst: of the absolute errors of the step time over the trustworthy cells, at most.
-        tie: strategies whose measured step times differ by less are not told apart in the order.
+        trustworthy: Minimum fraction of trustworthy cases.
+        median, worst: Limits on the median and maximum absolute step-time error of trustworthy cases.
+        tie: Strategies whose measured step times differ by less than this may rank in either order.
     """
 
     trustworthy: Annotated[float, Field(ge=0, le=1)] = 0.5
@@ -67,60 +68,60 @@ class Bars(Spec):
     tie: Annotated[float, Field(ge=0)] = 0.03
 
 
-class WireOptions(Spec):
-    """Of the wires of emulated clusters; see `geartrain.perf.cluster.Wire`."""
+class EmulatedLinkOptions(FrozenSpec):
+    """Latency (seconds) and MTU (bytes) of the links in emulated clusters."""
 
     latency: Annotated[float, BeforeValidator(parse_time)] = 50e-6
     mtu: Annotated[int, BeforeValidator(parse_size)] = 1500
 
 
-class TaskOptions(Spec):
-    """How a task is run: samples for each worker, and the device that is emulated."""
+class TaskOptions(FrozenSpec):
+    """Per-worker batch size and emulated device speed for one task."""
 
     task: str
-    batch_per_worker: Annotated[int, Field(ge=1, le=MOST)]
+    batch_per_worker: Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
     flops: Annotated[float, BeforeValidator(parse_flops)]
-    memory_bandwidth: Annotated[float, BeforeValidator(parse_rate)]
+    memory_bandwidth: Annotated[float, BeforeValidator(parse_bandwidth)]
 
 
-class GridOptions(Spec):
-    """One grid; see the module.
+class GridOptions(FrozenSpec):
+    """One `[[grid]]` table of a validation file.
 
     Attributes:
-        steps: of every run, the first third of which warms up.
-        samples: for each worker, where it is not what the task has.
-        quick: belongs to `geartrain validate --quick`; the others to the whole validation.
-        judged: whether the bars hold for it; without, its errors are shown.
-        overrides: of the cluster: other wires and devices of single nodes.
+        steps: Steps per run; the first third is warm-up.
+        batch_per_worker: Overrides the task's per-worker batch size.
+        quick: Whether the grid belongs to `geartrain validate --quick` instead of the full validation.
+        judged: Whether the thresholds apply. If not, errors are only reported.
+        overrides: Per-node link and device overrides.
     """
 
     name: str
     engine: Literal["emulated", "real"] = "emulated"
     tasks: Annotated[tuple[str, ...], Field(min_length=1)]
     strategies: Annotated[tuple[str, ...], Field(min_length=1)]
-    workers: Annotated[tuple[Annotated[int, Field(ge=2, le=MOST_RANKS)], ...], Field(min_length=1)]
-    bandwidths: tuple[Annotated[float, BeforeValidator(parse_rate)], ...] = ()
-    steps: Annotated[int, Field(ge=2, le=MOST)]
-    batch_per_worker: Annotated[int, Field(ge=1, le=MOST)] | None = None
+    workers: Annotated[tuple[Annotated[int, Field(ge=2, le=MAX_RANKS)], ...], Field(min_length=1)]
+    bandwidths: tuple[Annotated[float, BeforeValidator(parse_bandwidth)], ...] = ()
+    steps: Annotated[int, Field(ge=2, le=MAX_INT_OPTION)]
+    batch_per_worker: Annotated[int, Field(ge=1, le=MAX_INT_OPTION)] | None = None
     quick: bool = False
     judged: bool = True
     overrides: Overrides = Overrides()
 
 
-class GridFile(Spec):
-    """All that the file says."""
+class GridFile(FrozenSpec):
+    """The parsed contents of a validation grid file."""
 
-    seed: Annotated[int, Field(ge=0, le=MOST_SEED)] = 0
-    trust: Trust = Trust()
-    thresholds: Bars = Bars()
-    link: WireOptions = WireOptions()
+    seed: Annotated[int, Field(ge=0, le=MAX_SEED)] = 0
+    trust: TrustCriteria = TrustCriteria()
+    thresholds: AccuracyThresholds = AccuracyThresholds()
+    link: EmulatedLinkOptions = EmulatedLinkOptions()
     task: tuple[TaskOptions, ...]
     grid: Annotated[tuple[GridOptions, ...], Field(min_length=1)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Case:
-    """One cell: what runs twice, on the simulated engine and on `engine`."""
+class ValidationCase:
+    """One configuration that runs twice: on the simulated engine and on `engine`."""
 
     grid: str
     engine: Literal["emulated", "real"]
@@ -135,17 +136,17 @@ class Case:
 
     @property
     def compute(self) -> str:
-        """What prices computing in virtual time, and what emulated devices sleep."""
+        """Name of the compute model that sets simulated compute times and emulated devices' sleep times."""
         return "roofline" if self.engine == "emulated" else "measured"
 
     @property
     def group(self) -> tuple[str, str, str, int]:
-        """Cells that differ by nothing but the strategy."""
+        """Key shared by cases that differ only in strategy."""
         return self.grid, self.task, self.cluster.name, self.workers
 
     @property
     def name(self) -> str:
-        """For files; different for every cell of a file."""
+        """A file name that is unique within the grid file."""
         text = f"{self.grid}--{self.task}--{self.cluster.name}--{self.workers}--{self.strategy}"
         return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
 
@@ -154,34 +155,34 @@ class Case:
 
 
 def load_grids(path: Path) -> GridFile:
-    """The grids in a file; ConfigurationError that names the key where one is wrong."""
+    """Load a validation grid file. Raises `ConfigurationError` naming any invalid key."""
     data = read_toml(path, "file of grids", ConfigurationError)
     try:
         return GridFile.model_validate(data, context={"text_only": True})
     except ValidationError as error:
-        lines = "".join(f"\n  {'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
+        lines = "".join(f"\n  {'.'.join(map(str, detail['loc']))}: {detail['msg']}" for detail in error.errors())
         raise ConfigurationError(f"{path} describes no grids:{lines}") from error
 
 
-def cases(file: GridFile, engine: str, quick: bool) -> list[Case]:
-    """The cells of all grids of an engine, in order: those that are quick, or those that are not."""
-    chosen = [grid for grid in file.grid if grid.engine == engine and grid.quick == quick]
-    found = [case for grid in chosen for case in _cases_of(file, grid)]
-    for name, count in Counter(case.name for case in found).items():
+def list_cases(file: GridFile, engine: str, quick: bool) -> list[ValidationCase]:
+    """Return the cases of all grids for `engine` whose `quick` flag matches, in file order."""
+    grids = [grid for grid in file.grid if grid.engine == engine and grid.quick == quick]
+    all_cases = [case for grid in grids for case in _expand_grid(file, grid)]
+    for name, count in Counter(case.name for case in all_cases).items():
         if count > 1:
             raise ConfigurationError(f"the grids hold {name!r} twice; leave one of them")
-    return found
+    return all_cases
 
 
-def _cases_of(file: GridFile, grid: GridOptions) -> Iterator[Case]:
-    known = {options.task: options for options in file.task}
+def _expand_grid(file: GridFile, grid: GridOptions) -> Iterator[ValidationCase]:
+    task_options = {options.task: options for options in file.task}
     for task in grid.tasks:
-        if task not in known:
+        if task not in task_options:
             raise ConfigurationError(f"grid {grid.name!r} asks for task {task!r}, which has no [[task]] of its own")
-        for cluster in _clusters(file, grid, known[task]):
+        for cluster in _clusters(file, grid, task_options[task]):
             for workers in grid.workers:
                 for strategy in _strategies(grid.strategies):
-                    yield Case(
+                    yield ValidationCase(
                         grid=grid.name,
                         engine=grid.engine,
                         judged=grid.judged,
@@ -189,7 +190,7 @@ def _cases_of(file: GridFile, grid: GridOptions) -> Iterator[Case]:
                         task=task,
                         cluster=cluster,
                         workers=workers,
-                        batch=(grid.batch_per_worker or known[task].batch_per_worker) * workers,
+                        batch=(grid.batch_per_worker or task_options[task].batch_per_worker) * workers,
                         steps=grid.steps,
                         seed=file.seed,
                     )
@@ -217,10 +218,10 @@ def _clusters(file: GridFile, grid: GridOptions, task: TaskOptions) -> list[Clus
     try:
         return [
             Cluster(
-                name=format_rate(rate).replace(" ", "-").replace("/", "-per-"),
+                name=format_bandwidth(rate).replace(" ", "-").replace("/", "-per-"),
                 source="chosen, fixed before measuring",
                 nodes=(NodeGroup(count="any", device=device),),
-                topology=Star(link=Wire(bandwidth=rate, latency=file.link.latency, mtu=file.link.mtu)),
+                topology=Star(link=LinkSpec(bandwidth=rate, latency=file.link.latency, mtu=file.link.mtu)),
                 overrides=grid.overrides,
             )
             for rate in grid.bandwidths

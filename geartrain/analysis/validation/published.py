@@ -1,17 +1,17 @@
-"""Published figures of papers as data, and what geartrain predicts in the same setting.
+"""Compare results published in papers with geartrain's predictions for the same setup.
 
     error = (predicted - published) / |published|
     equal       holds where |error| <= tolerance
-    at_least    holds where predicted >= published * (1 - tolerance), and <= `other`
-    at_most     holds where predicted <= published * (1 + tolerance), and >= `other`
+    at_least    holds where predicted >= published * (1 - tolerance), and <= `other_bound`
+    at_most     holds where predicted <= published * (1 + tolerance), and >= `other_bound`
 
-Evidence is of four kinds, counted apart: figures that were measured, bounds, figures that follow from a closed form
-(derived), and figures that constants were fitted to. Beside each stands what predicts it: code that commands like
-`geartrain predict` run, or a formula in `geartrain.analysis.studies` that was written for one paper.
+Four kinds of evidence are counted separately: measured values, bounds, values derived from a formula, and values that
+constants were fitted to. Each row says what predicts it: the code behind commands such as `geartrain predict`, or a
+paper-specific formula in `geartrain.analysis.studies`.
 
-One file a paper, `geartrain/analysis/studies/<paper>.toml`; its keys are the fields of `Paper` and `Figure`. A figure that is
-missed, or that cannot be predicted, is a row like any other and never stops the others. It is counted as missed unless
-the file says why it is known to be.
+Each paper has a file `geartrain/analysis/studies/<paper>.toml`, whose keys are the fields of `PaperFigures` and
+`PublishedFigure`. A figure that is missed or cannot be predicted gets a row and does not stop the others. It counts as
+missed unless the file explains it as a known miss.
 """
 
 from __future__ import annotations
@@ -25,29 +25,29 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, ValidationError, model_validator
 from pydantic_core import ErrorDetails
 
-from geartrain.analysis.validation.functions import function_named
-from geartrain.analysis.validation.section import Section, Value
-from geartrain.common.errors import ConfigurationError, GeartrainError, UnitError, UnknownName, nearest
+from geartrain.analysis.validation.functions import resolve_function
+from geartrain.analysis.validation.section import TableValue, ValidationSection
+from geartrain.common.errors import ConfigurationError, GeartrainError, UnitError, UnknownNameError, closest_name
 from geartrain.common.read import read_toml
 from geartrain.common.units import QUANTITIES
 from geartrain.common.usercode.trust import named_by_data
-from geartrain.perf.cluster.fields import Name, Spec, Text, not_empty
+from geartrain.perf.cluster.fields import FrozenSpec, Name, NonEmptyStr, not_empty
 
-HOLDS, MISSED, KNOWN, UNPREDICTED = "holds", "missed", "missed, as known", "cannot be predicted"
+HOLDS, MISSED, KNOWN_MISS, UNPREDICTED = "holds", "missed", "missed, as known", "cannot be predicted"
 
 COLUMNS = ("paper", "figure", "evidence", "predicted by", "bar", "published", "predicted", "error [%]", "verdict")
 
-_FAR = 10.0
-"""A bound's other side, as a factor, where the file gives none."""
+_DEFAULT_BOUND_FACTOR = 10.0
+"""Factor between a one-sided bound and its implied opposite bound."""
 
-NOTE = (
+LEGEND = (
     "Published and predicted: SI units. Error: (predicted - published) / size of published. Predicted by: code that "
     "geartrain's commands run, or a formula that was written for one paper."
 )
 
 
-def _number(value: Any) -> float:
-    """A number as it stands, or text with a unit in SI."""
+def _parse_quantity(value: Any) -> float:
+    """Parse a number, or a string with a unit, into SI units."""
     if isinstance(value, int | float) and not isinstance(value, bool):
         return float(value)
     for quantity in QUANTITIES.values():
@@ -60,7 +60,7 @@ def _number(value: Any) -> float:
     )
 
 
-def _target(value: str) -> str:
+def _check_function_path(value: str) -> str:
     module, separator, function = value.partition(":")
     if not (separator and function.isidentifier() and all(part.isidentifier() for part in module.split("."))):
         raise ValueError(
@@ -69,41 +69,41 @@ def _target(value: str) -> str:
     return value
 
 
-class Figure(Spec):
-    """One published figure.
+class PublishedFigure(FrozenSpec):
+    """One number published in a paper, and how to predict it.
 
     Args:
-        name: one line.
-        setting: in words: machines, network, model, batch.
-        published: a number, or text with a unit; kept in SI units.
-        where: where it stands, like "Table 3".
-        origin: "read" in the paper or its code, "recalled" from memory, or "derived": a closed form or a data sheet's
-            number, which nobody measured.
-        tolerance: relative; needed for "equal", 0 unless given for bounds.
+        name: One-line description.
+        setup: Description of the machines, network, model and batch size.
+        published: A number, or a string with a unit; stored in SI units.
+        location: Location in the paper, such as "Table 3".
+        origin: "read" in the paper or its code, "recalled" from memory, or "derived" from a formula or data sheet
+            rather than measured.
+        tolerance: Relative tolerance. Required for "equal"; defaults to 0 for bounds.
         kind: "equal", or a bound: "at_least", "at_most".
-        other: the other side of a bound. "Up to 1.8 times faster" is at_most 1.8 with 1.0 as its other side. Ten times
-            the published number, or a tenth of it, unless given; needed for bounds of 0 or less.
-        fitted: a constant of the prediction was fitted to this figure, so it shows nothing.
-        predict: "module:function", one of `geartrain.analysis.validation.functions`; returns a number in SI units.
-        given: what the function is called with.
-        missed: why it is known to be missed.
+        other_bound: Opposite side of a bound: "up to 1.8 times faster" is at_most 1.8 with `other_bound` 1.0. Defaults
+            to ten times or a tenth of `published`; required for bounds of 0 or less.
+        fitted: Whether a constant was fitted to this figure, so that agreement proves nothing.
+        predict: A "module:function" listed in `geartrain.analysis.validation.functions`; returns SI units.
+        args: Keyword arguments of that function.
+        known_miss: Explanation, if the prediction is known to disagree.
     """
 
-    name: Text
-    setup: Text
-    published: Annotated[float, BeforeValidator(_number)]
-    location: Text
+    name: NonEmptyStr
+    setup: NonEmptyStr
+    published: Annotated[float, BeforeValidator(_parse_quantity)]
+    location: NonEmptyStr
     origin: Literal["read", "recalled", "derived"]
     tolerance: Annotated[float, Field(ge=0)] | None = None
     kind: Literal["equal", "at_least", "at_most"] = "equal"
-    other_bound: Annotated[float, BeforeValidator(_number)] | None = None
+    other_bound: Annotated[float, BeforeValidator(_parse_quantity)] | None = None
     fitted: bool = False
-    predict: Annotated[Text, AfterValidator(_target)]
+    predict: Annotated[NonEmptyStr, AfterValidator(_check_function_path)]
     args: Mapping[str, Any] = Field(default_factory=dict)
-    known_miss: Text | None = None
+    known_miss: NonEmptyStr | None = None
 
     @model_validator(mode="after")
-    def _comparable(self) -> Figure:
+    def _check_bounds(self) -> PublishedFigure:
         if self.kind == "equal" and self.tolerance is None:
             raise ValueError('needs a tolerance, like tolerance = 0.10, or kind = "at_least" or "at_most"')
         if self.kind == "equal" and self.published == 0:
@@ -121,18 +121,18 @@ class Figure(Spec):
 
     @property
     def range(self) -> tuple[float, float]:
-        """The least and the largest prediction that agrees."""
+        """The smallest and largest prediction that count as agreement."""
         slack = (self.tolerance or 0.0) * abs(self.published)
         low, high = self.published - slack, self.published + slack
         if self.kind == "at_least":
-            return low, self.published * _FAR if self.other_bound is None else self.other_bound
+            return low, self.published * _DEFAULT_BOUND_FACTOR if self.other_bound is None else self.other_bound
         if self.kind == "at_most":
-            return self.published / _FAR if self.other_bound is None else self.other_bound, high
+            return self.published / _DEFAULT_BOUND_FACTOR if self.other_bound is None else self.other_bound, high
         return low, high
 
     @property
     def evidence(self) -> str:
-        """What an agreement shows."""
+        """The kind of evidence: "fitted", "derived", "measured" or "bound"."""
         if self.fitted:
             return "fitted"
         if self.origin == "derived":
@@ -140,14 +140,14 @@ class Figure(Spec):
         return "measured" if self.kind == "equal" else "bound"
 
     @property
-    def by(self) -> str:
-        """What predicts it."""
-        ours = self.predict.startswith("geartrain.") and not self.predict.startswith("geartrain.analysis.studies.")
-        return "commands" if ours else "formula"
+    def predicted_by(self) -> str:
+        """Source of the prediction: "commands" for core code, or "formula" for paper-specific code."""
+        is_core = self.predict.startswith("geartrain.") and not self.predict.startswith("geartrain.analysis.studies.")
+        return "commands" if is_core else "formula"
 
     @property
-    def bar(self) -> str:
-        """Within which a prediction agrees, in words."""
+    def tolerance_text(self) -> str:
+        """The accepted range, formatted for the report."""
         low, high = self.range
         if self.kind != "equal":
             return f"{low:.4g} to {high:.4g}"
@@ -159,105 +159,113 @@ class Figure(Spec):
         return low <= predicted <= high
 
     def predicted(self) -> float:
-        """What the function of `predict` returns; whatever it raises, it raises."""
+        """Call the function named by `predict` and return its value. Its exceptions propagate."""
         with named_by_data():
-            value = function_named(self.predict)(**self.args)
+            value = resolve_function(self.predict)(**self.args)
         if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
             raise ConfigurationError(f"{self.predict} returned {value!r}; expected a finite number")
         return float(value)
 
 
-class Paper(Spec):
-    """A file of figures.
+class PaperFigures(FrozenSpec):
+    """The published figures of one paper.
 
     Args:
-        paper: short name of the method's card, like "switchml".
-        title: as printed, with authors, year and where.
-        figure: the figures.
+        paper: Short name, such as "switchml".
+        title: Full citation with authors, year and venue.
+        figure: The figures.
     """
 
     paper: Name
-    title: Text
-    figure: Annotated[tuple[Figure, ...], AfterValidator(not_empty)]
+    title: NonEmptyStr
+    figure: Annotated[tuple[PublishedFigure, ...], AfterValidator(not_empty)]
 
     @model_validator(mode="after")
-    def _names_differ(self) -> Paper:
+    def _check_unique_names(self) -> PaperFigures:
         names = [figure.name for figure in self.figure]
-        twice = sorted({name for name in names if names.count(name) > 1})
-        if twice:
-            raise ValueError(f"two figures are called {twice[0]!r}; give every figure a name of its own")
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"two figures are called {duplicates[0]!r}; give every figure a name of its own")
         return self
 
 
-def load_figures(path: Path) -> Paper:
-    """The figures in a file; ConfigurationError that lists every problem with the key where it stands."""
+def load_figures(path: Path) -> PaperFigures:
+    """Load a paper's figures. Raises `ConfigurationError` listing every invalid key."""
     return _parse(read_toml(path, "file of figures", ConfigurationError), str(path))
 
 
-def check_published(folder: Path, only: Collection[str] = (), whole: bool = False) -> Section:
-    """Predict every figure of every file in a folder.
+def check_published(folder: Path, only: Collection[str] = (), all_papers: bool = False) -> ValidationSection:
+    """Predict every published figure in `folder`.
 
     Args:
-        folder: with one TOML file a paper; a file with neither `paper` nor `figure` is none of them and left alone.
-        only: short names of papers; all of them if empty.
-        whole: all papers in any case; those in `only` must be there nevertheless.
+        folder: Holds one TOML file per paper. Files with neither `paper` nor `figure` are ignored.
+        only: Short names of the papers to check; all if empty.
+        all_papers: Check all papers regardless of `only`, whose names must still exist.
 
-    Returns a section with a row for each figure. Its notes name those that are missed, and tell why others are known to
-    be. Its details have under `figures` the settings in words and what was given to each function, in the rows' order.
+    Returns:
+        A section with one row per figure. Its notes list misses and explain known ones; `details["figures"]` has each
+        row's setup and arguments.
     """
-    papers = _papers(folder)
+    papers = _load_papers(folder)
     for name in only:
         if name not in papers:
-            raise UnknownName(f"paper with figures in {str(folder)!r}", name, papers)
-    chosen = [paper for name, paper in papers.items() if whole or not only or name in only]
+            raise UnknownNameError(f"paper with figures in {str(folder)!r}", name, papers)
+    chosen = [paper for name, paper in papers.items() if all_papers or not only or name in only]
     figures = [(paper, figure) for paper in chosen for figure in paper.figure]
     rows = [_row(paper, figure) for paper, figure in figures]
-    missed = [row for row in rows if row[-1] not in (HOLDS, KNOWN)]
+    missed = [row for row in rows if row[-1] not in (HOLDS, KNOWN_MISS)]
     known = [
-        (paper.paper, figure.known_miss) for (paper, figure), row in zip(figures, rows, strict=True) if row[-1] == KNOWN
+        (paper.paper, figure.known_miss)
+        for (paper, figure), row in zip(figures, rows, strict=True)
+        if row[-1] == KNOWN_MISS
     ]
-    return Section(
+    return ValidationSection(
         title="Published figures: predicted against published",
         columns=COLUMNS,
         rows=rows,
         notes=[
-            NOTE,
-            *_counts(rows),
-            *(f"{paper}: {count} known to be missed; reason: {why}" for (paper, why), count in Counter(known).items()),
-            *(_told(row) for row in missed),
+            LEGEND,
+            *_summary_lines(rows),
+            *(
+                f"{paper}: {count} known to be missed; reason: {reason}"
+                for (paper, reason), count in Counter(known).items()
+            ),
+            *(_describe_miss(row) for row in missed),
         ],
         missed=len(missed),
-        known=len(known),
+        known_misses=len(known),
         details={"figures": [_detail(paper, figure) for paper, figure in figures]},
     )
 
 
-def _counts(rows: Sequence[list[Value]]) -> Iterator[str]:
-    """How many figures of each kind of evidence hold, by what predicts them."""
-    words = {
+def _summary_lines(rows: Sequence[list[TableValue]]) -> Iterator[str]:
+    """Yield the number of matching figures by kind of evidence and source of prediction."""
+    labels = {
         "measured": "measured figures",
         "bound": "bounds",
         "derived": "analytical models",
         "fitted": "fitted figures",
     }
-    for by, who in (("commands", "code that commands run"), ("formula", "formulas for one paper")):
-        verdicts = {kind: [row[-1] for row in rows if (row[2], row[3]) == (kind, by)] for kind in words}
-        told = [f"{those.count(HOLDS)} of {len(those)} {words[kind]}" for kind, those in verdicts.items() if those]
-        if told:
-            yield f"Predicted within their bars by {who}: {', '.join(told)}."
+    for by, source in (("commands", "code that commands run"), ("formula", "formulas for one paper")):
+        verdicts = {kind: [row[-1] for row in rows if (row[2], row[3]) == (kind, by)] for kind in labels}
+        counts = [
+            f"{results.count(HOLDS)} of {len(results)} {labels[kind]}" for kind, results in verdicts.items() if results
+        ]
+        if counts:
+            yield f"Predicted within their bars by {source}: {', '.join(counts)}."
 
 
-def _detail(paper: Paper, figure: Figure) -> dict[str, Any]:
+def _detail(paper: PaperFigures, figure: PublishedFigure) -> dict[str, Any]:
     return {"paper": paper.paper, "title": paper.title, **figure.model_dump(mode="json")}
 
 
-def _papers(folder: Path) -> dict[str, Paper]:
+def _load_papers(folder: Path) -> dict[str, PaperFigures]:
     if not folder.is_dir():
         raise ConfigurationError(
             f"there is no folder {str(folder)!r} with published figures\n"
             "  give --files a folder with TOML files of figures, or leave it out for those that come with geartrain"
         )
-    papers: dict[str, Paper] = {}
+    papers: dict[str, PaperFigures] = {}
     for path in sorted(folder.glob("*.toml")):
         data = read_toml(path, "file of figures", ConfigurationError)
         if not {"paper", "figure"} & set(data):
@@ -271,12 +279,12 @@ def _papers(folder: Path) -> dict[str, Paper]:
     return papers
 
 
-def _row(paper: Paper, figure: Figure) -> list[Value]:
+def _row(paper: PaperFigures, figure: PublishedFigure) -> list[TableValue]:
     predicted: float | None = None
     try:
         predicted = figure.predicted()
-        verdict = HOLDS if figure.holds(predicted) else KNOWN if figure.known_miss else MISSED
-    except (Exception, SystemExit) as problem:  # fails in whatever way: it is missed, and the others go on
+        verdict = HOLDS if figure.holds(predicted) else KNOWN_MISS if figure.known_miss else MISSED
+    except (Exception, SystemExit) as problem:  # any failure counts as a miss and must not stop the rest
         verdict = f"{UNPREDICTED}: {_reason(problem)}"
     error = None
     if predicted is not None and figure.published:
@@ -285,8 +293,8 @@ def _row(paper: Paper, figure: Figure) -> list[Value]:
         paper.paper,
         figure.name,
         figure.evidence,
-        figure.by,
-        figure.bar,
+        figure.predicted_by,
+        figure.tolerance_text,
         figure.published,
         predicted,
         error,
@@ -295,42 +303,44 @@ def _row(paper: Paper, figure: Figure) -> list[Value]:
 
 
 def _reason(problem: BaseException) -> str:
-    """The first line of what went wrong; the kind of error too where it is none of ours."""
+    """Return the first line of an error, prefixed with its type unless it is a `GeartrainError`."""
     first = (str(problem).splitlines() or [""])[0]
     return first if isinstance(problem, GeartrainError) else f"{type(problem).__name__}: {first}"
 
 
-def _told(row: list[Value]) -> str:
+def _describe_miss(row: list[TableValue]) -> str:
     paper, figure, *_, published, predicted, error, verdict = row
     if predicted is None:
         return f"{paper}, {figure}: {verdict}   MISSED"
-    share = f" ({error:+.1%})" if isinstance(error, float) else ""
-    return f"{paper}, {figure}: predicted {predicted:.4g}, published {published:.4g}{share}   MISSED"
+    error_text = f" ({error:+.1%})" if isinstance(error, float) else ""
+    return f"{paper}, {figure}: predicted {predicted:.4g}, published {published:.4g}{error_text}   MISSED"
 
 
 # Reading
 
 
-def _parse(data: Mapping[str, Any], where: str) -> Paper:
+def _parse(data: Mapping[str, Any], location: str) -> PaperFigures:
     try:
-        return Paper.model_validate(data)
+        return PaperFigures.model_validate(data)
     except ValidationError as error:
-        problems = [problem for details in error.errors() for problem in _problems(details)]
+        problems = [problem for details in error.errors() for problem in _format_validation_error(details)]
         plural = "problem" if len(problems) == 1 else "problems"
         listed = "\n".join(f"  {problem}" for problem in problems)
-        raise ConfigurationError(f"{where} holds no published figures: {len(problems)} {plural}\n{listed}") from error
+        raise ConfigurationError(
+            f"{location} holds no published figures: {len(problems)} {plural}\n{listed}"
+        ) from error
 
 
-def _problems(details: ErrorDetails) -> Iterator[str]:
-    """The lines for one of pydantic's errors: the key as it stands in the file, then what is wrong with it."""
+def _format_validation_error(details: ErrorDetails) -> Iterator[str]:
+    """Format a pydantic error as the key's path in the file followed by the problem."""
     loc = details["loc"]
-    model: type[BaseModel] = Figure if loc[:1] == ("figure",) and len(loc) > 1 else Paper
-    where = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in loc).removeprefix(".")
-    prefix = f"{where}: " if where else ""
+    model: type[BaseModel] = PublishedFigure if loc[:1] == ("figure",) and len(loc) > 1 else PaperFigures
+    location = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in loc).removeprefix(".")
+    prefix = f"{location}: " if location else ""
     match details["type"]:
         case "extra_forbidden":
-            near = nearest(str(loc[-1]), model.model_fields)
-            hint = f" (did you mean {near!r}?)" if near else ""
+            suggestion = closest_name(str(loc[-1]), model.model_fields)
+            hint = f" (did you mean {suggestion!r}?)" if suggestion else ""
             yield f"{prefix}unknown key{hint}; known here: {', '.join(sorted(model.model_fields))}"
         case "missing":
             yield f"{prefix}missing; this key must be given"

@@ -1,4 +1,4 @@
-"""The part of a validation that runs: every case twice, and what that says of the simulator, as a section."""
+"""Run each validation case on both engines and report the simulator's accuracy."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from geartrain.analysis.validation.cells import Outcome, Runner, check_possible, estimate
-from geartrain.analysis.validation.grid import Case, GridFile
-from geartrain.analysis.validation.section import Section, Value
-from geartrain.analysis.validation.verdict import grouped, judge, tau_of, why_not
+from geartrain.analysis.validation.case_runner import CaseOutcome, CaseRunner, estimate_duration, unavailable_reason
+from geartrain.analysis.validation.grid import GridFile, ValidationCase
+from geartrain.analysis.validation.section import TableValue, ValidationSection
+from geartrain.analysis.validation.verdict import check_thresholds, group_by_setup, rank_correlation, untrusted_reason
 from geartrain.common.units import format_time
 
 COLUMNS = (
@@ -31,14 +31,14 @@ COLUMNS = (
     "trustworthy",
 )
 
-NOTE = """\
+LEGEND = """\
 Step times: mean after the first third of steps, of each step's slowest worker. Step error: simulated / measured - 1.
 Compute, exposed comm., wait: means over all workers, simulated - measured, as a share of the measured step.
 Bytes / 4 B: seconds in which the busiest link carries a step's bytes / an all-reduce of 4 bytes per message."""
 
 
-class Progress(Protocol):
-    """Told what runs and what is done; a bar, lines, or nothing."""
+class ValidationProgress(Protocol):
+    """Receives a message when each case starts and finishes."""
 
     def start(self, what: str) -> None: ...
 
@@ -46,28 +46,30 @@ class Progress(Protocol):
 
 
 @dataclass
-class Runs:
-    """What came of the cases; `interrupted` once the user stopped it."""
+class ValidationRuns:
+    """Outcomes of the finished cases, and whether the user interrupted the rest."""
 
-    outcomes: list[Outcome]
+    outcomes: list[CaseOutcome]
     interrupted: bool = False
 
 
-def run_cases(cases: Sequence[Case], out: Path | None, resume: bool, progress: Progress) -> Runs:
-    """Run every case, one after another; Ctrl-C ends it with what there is."""
-    runner, runs = Runner(out, resume), Runs([])
-    left = _TimeLeft(cases, lambda case: runner.known(case) is not None)
+def run_cases(
+    cases: Sequence[ValidationCase], out: Path | None, resume: bool, progress: ValidationProgress
+) -> ValidationRuns:
+    """Run the cases in sequence. On Ctrl-C, return the outcomes so far."""
+    runner, runs = CaseRunner(out, resume), ValidationRuns([])
+    remaining = _RemainingTime(cases, lambda case: runner.load_saved(case) is not None)
     try:
         for case in cases:
-            progress.start(f"{case} ({left})")
-            known = runner.known(case)
-            outcome = known or runner.run(case)
+            progress.start(f"{case} ({remaining})")
+            saved = runner.load_saved(case)
+            outcome = saved or runner.run(case)
             if outcome.interrupted:
                 runs.interrupted = True
                 break
             runs.outcomes.append(outcome)
-            left.ended(case)
-            progress.done(f"{describe(outcome)}{' (read)' if known else ''}; {left}")
+            remaining.mark_done(case)
+            progress.done(f"{describe_outcome(outcome)}{' (read)' if saved else ''}; {remaining}")
     except KeyboardInterrupt:
         runs.interrupted = True
     finally:
@@ -75,14 +77,14 @@ def run_cases(cases: Sequence[Case], out: Path | None, resume: bool, progress: P
     return runs
 
 
-class _TimeLeft:
-    """How long the cases to come will take: by their closed forms, corrected by how long those so far really took."""
+class _RemainingTime:
+    """Estimates the remaining time from analytical models, scaled by the pace so far."""
 
-    def __init__(self, cases: Sequence[Case], known: Callable[[Case], bool]) -> None:
-        self._estimates = {case.name: 0.0 if known(case) else estimate(case) for case in cases}
+    def __init__(self, cases: Sequence[ValidationCase], is_saved: Callable[[ValidationCase], bool]) -> None:
+        self._estimates = {case.name: 0.0 if is_saved(case) else estimate_duration(case) for case in cases}
         self._done, self._begun = 0.0, time.monotonic()
 
-    def ended(self, case: Case) -> None:
+    def mark_done(self, case: ValidationCase) -> None:
         self._done += self._estimates.pop(case.name)
 
     def __str__(self) -> str:
@@ -91,27 +93,27 @@ class _TimeLeft:
         return f"about {format_time(seconds) if seconds < 90 else f'{seconds / 60:.0f} min'} left"
 
 
-def describe(outcome: Outcome) -> str:
-    """A case and what came of it, in one line."""
+def describe_outcome(outcome: CaseOutcome) -> str:
+    """Summarize a case and its outcome in one line."""
     if outcome.failed or outcome.simulated is None or outcome.measured is None or outcome.step_error is None:
         return f"{outcome.case}: failed: {(outcome.failed or 'no step was finished').splitlines()[0]}"
     times = f"{format_time(outcome.simulated.step_time)} simulated, {format_time(outcome.measured.step_time)} measured"
     return f"{outcome.case}: {times}, {outcome.step_error:+.1%}"
 
 
-def runs_section(engine: str, file: GridFile, outcomes: Sequence[Outcome]) -> Section:
-    """The errors of all cells, the order of strategies, and the bars that were missed."""
-    bars = judge(outcomes, file.trust, file.thresholds)
-    taus = [(group, tau_of(cells)) for group, cells in grouped(outcomes).items()]
-    missed = [bar for bar in bars if not bar.met]
-    return Section(
+def runs_section(engine: str, file: GridFile, outcomes: Sequence[CaseOutcome]) -> ValidationSection:
+    """Build the report section with per-case errors, strategy rankings and threshold checks."""
+    checks = check_thresholds(outcomes, file.trust, file.thresholds)
+    taus = [(group, rank_correlation(cells)) for group, cells in group_by_setup(outcomes).items()]
+    missed = [check for check in checks if not check.met]
+    return ValidationSection(
         title=f"Simulated against {engine}: error per phase",
         columns=COLUMNS,
-        rows=[_row(one, why_not(one, file.trust)) for one in outcomes],
+        rows=[_row(outcome, untrusted_reason(outcome, file.trust)) for outcome in outcomes],
         notes=[
-            NOTE,
-            *(f"{one.case}: {one.failed}" for one in outcomes if one.failed),
-            *(str(bar) for bar in bars),
+            LEGEND,
+            *(f"{outcome.case}: {outcome.failed}" for outcome in outcomes if outcome.failed),
+            *(str(check) for check in checks),
             *(
                 f"order of strategies, {' '.join(map(str, group))} workers: Kendall's tau {tau:.2f}"
                 for group, tau in taus
@@ -120,24 +122,24 @@ def runs_section(engine: str, file: GridFile, outcomes: Sequence[Outcome]) -> Se
         ],
         missed=len(missed),
         details={
-            "cells": [_judged(one, why_not(one, file.trust)) for one in outcomes],
-            "thresholds": [vars(bar) for bar in bars],
+            "cells": [_json_with_verdict(outcome, untrusted_reason(outcome, file.trust)) for outcome in outcomes],
+            "thresholds": [vars(check) for check in checks],
             "order": [{"group": list(group), "tau": tau} for group, tau in taus],
         },
     )
 
 
-def _judged(outcome: Outcome, why_not: str | None) -> dict[str, Any]:
+def _json_with_verdict(outcome: CaseOutcome, why_not: str | None) -> dict[str, Any]:
     trustworthy = why_not is None if outcome.case.engine == "emulated" else None
     return {**outcome.as_json(), "trustworthy": trustworthy, "why_not": why_not}
 
 
-def not_possible(engine: str) -> Section | None:
-    """A section that says why an engine cannot run here; None if it can."""
-    reason = check_possible(engine)
+def unavailable_section(engine: str) -> ValidationSection | None:
+    """Return a section explaining why `engine` cannot run here, or None if it can."""
+    reason = unavailable_reason(engine)
     if reason is None:
         return None
-    return Section(
+    return ValidationSection(
         title=f"Simulated against {engine}: error per phase",
         columns=COLUMNS,
         rows=[],
@@ -145,19 +147,23 @@ def not_possible(engine: str) -> Section | None:
     )
 
 
-def _row(one: Outcome, reason: str | None) -> list[Value]:
-    case, errors = one.case, one.errors
-    ratio = one.bandwidth_term / one.small_collective if one.bandwidth_term and one.small_collective else None
+def _row(outcome: CaseOutcome, reason: str | None) -> list[TableValue]:
+    case, errors = outcome.case, outcome.errors
+    ratio = (
+        outcome.bandwidth_term / outcome.small_collective
+        if outcome.bandwidth_term and outcome.small_collective
+        else None
+    )
     return [
         case.grid,
         case.task,
         case.cluster.name,
         case.workers,
         str(case.strategy),
-        one.simulated.step_time if one.simulated else None,
-        one.measured.step_time if one.measured else None,
+        outcome.simulated.step_time if outcome.simulated else None,
+        outcome.measured.step_time if outcome.measured else None,
         *(errors.get(phase) for phase in ("step_time", "compute", "exposed_communication", "wait")),
         ratio,
-        one.host_busy,
+        outcome.host_busy,
         reason or ("yes" if case.engine == "emulated" else "-"),
     ]

@@ -1,19 +1,19 @@
-"""What one part of a validation found, as a table of plain values: printed, counted and kept in the same form.
+"""The results of one part of a validation, as a table that is both printed and saved.
 
 `geartrain validate --out DIR` writes `DIR/validation.json`:
 
     format      1
-    versions    what computed
+    versions    software versions
     quick       whether it was the short validation
-    missed      bars and figures that were missed, over all sections
-    sections    {"network", "published", "emulated", "real": section}, those that were asked for; a section has
+    missed      number of missed thresholds and figures, over all sections
+    sections    the requested ones of "network", "published", "emulated" and "real"; each has
         title       one line
         columns     headers
-        rows        a list of values for each row, in the order of the columns: numbers, texts, true, false, null
-        notes       sentences that stand below the table; what was missed is among them
-        missed      how many of its bars or figures were missed
-        known       how many more were, as is known, with their reasons in the notes
-        details     what a program needs beyond the table; for "emulated" and "real", see `geartrain.analysis.validation.cells`
+        rows        lists of numbers, strings, booleans or null, in column order
+        notes       sentences printed below the table, including the misses
+        missed      number of missed thresholds or figures
+        known       number of additional known misses, explained in the notes
+        details     extra data; for "emulated" and "real", see `geartrain.analysis.validation.case_runner`
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-Value = str | float | bool | None
-"""What a row may hold. Numbers are ints or floats in SI units; a fraction is a fraction (0.05, not 5 %)."""
+TableValue = str | float | bool | None
+"""A table cell. Numbers are in SI units, and fractions are stored as 0.05 rather than 5 %."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Section:
-    """One part of a validation.
+class ValidationSection:
+    """The result table of one part of a validation.
 
     Attributes:
         title: one line.
         columns: headers, with the unit where a column has one.
         rows: one value per column.
-        notes: what the table does not say by itself: what was missed, what was left out and why.
-        missed: bars or figures that were missed; a section that could not run has missed none and says so in a note.
-        known: more of them that were missed, for which their file gives a reason.
-        details: JSON's words for programs, beyond the table.
+        notes: Misses, omissions and their reasons.
+        missed: Number of missed thresholds or figures; 0, with a note, if the section could not run.
+        known_misses: Number of additional misses that their study file explains.
+        details: Extra JSON-compatible data.
     """
 
     title: str
     columns: Sequence[str]
-    rows: Sequence[Sequence[Value]]
+    rows: Sequence[Sequence[TableValue]]
     notes: Sequence[str] = ()
     missed: int = 0
-    known: int = 0
+    known_misses: int = 0
     details: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -61,6 +61,6 @@ class Section:
             "rows": [list(row) for row in self.rows],
             "notes": list(self.notes),
             "missed": self.missed,
-            "known": self.known,
+            "known": self.known_misses,
             "details": dict(self.details),
         }

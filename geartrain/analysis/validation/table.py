@@ -1,4 +1,4 @@
-"""Sections as tables for people, and all of them as one object for programs."""
+"""Render validation sections as terminal tables and as JSON."""
 
 from __future__ import annotations
 
@@ -10,44 +10,46 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from geartrain.analysis.validation.section import Section, Value
+from geartrain.analysis.validation.section import TableValue, ValidationSection
 from geartrain.perf.trace.files import versions
-from geartrain.perf.trace.text import print_whole
+from geartrain.perf.trace.text import print_full_width
 
 FORMAT = 1
 """Version of `validation.json`."""
 
 _UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
-_FOLDED = 48  # columns that a text may take before it is folded
+_MAX_COLUMN_WIDTH = 48  # longer text wraps
 
 
-def section_table(section: Section) -> Table:
-    """A row for each row. Headers that end in `[s]` get one unit for all times, those in `[%]` show percent."""
+def section_table(section: ValidationSection) -> Table:
+    """Render a section. Columns ending in `[s]` share one time unit; `[%]` columns show percentages."""
     columns = [[row[index] for row in section.rows] for index in range(len(section.columns))]
-    unit = _unit([values for header, values in zip(section.columns, columns, strict=True) if header.endswith("[s]")])
+    unit = _time_unit(
+        [values for header, values in zip(section.columns, columns, strict=True) if header.endswith("[s]")]
+    )
     table = Table(
         title=escape(section.title), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
     )
     texts = []
     for header, values in zip(section.columns, columns, strict=True):
-        numbers = any(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
-        name, scale, form = _shown(header, unit)
+        is_numeric = any(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
+        name, scale, format_spec = _column_format(header, unit)
         table.add_column(
             escape(name.replace(" [", "\n[")),
-            justify="right" if numbers else "left",
+            justify="right" if is_numeric else "left",
             overflow="fold",
-            max_width=_FOLDED,
+            max_width=_MAX_COLUMN_WIDTH,
         )
-        texts.append([_text(value, scale, form) for value in values])
+        texts.append([_format_value(value, scale, format_spec) for value in values])
     for row in zip(*texts, strict=True):
         table.add_row(*map(escape, row))
     return table
 
 
-def print_section(console: Console, section: Section) -> None:
-    """The table, and below it what it does not say by itself."""
+def print_section(console: Console, section: ValidationSection) -> None:
+    """Print a section's table followed by its notes."""
     if section.rows:
-        print_whole(console, section_table(section))
+        print_full_width(console, section_table(section))
     else:
         console.print(section.title, style="bold", markup=False)
     for note in section.notes:
@@ -56,7 +58,7 @@ def print_section(console: Console, section: Section) -> None:
     console.print(f"missed: {section.missed}\n", markup=False)
 
 
-def validation_json(sections: Mapping[str, Section], *, quick: bool) -> dict[str, Any]:
+def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -> dict[str, Any]:
     """The object of `validation.json` and `--json`; see `geartrain.analysis.validation.section`."""
     return {
         "format": FORMAT,
@@ -67,14 +69,14 @@ def validation_json(sections: Mapping[str, Section], *, quick: bool) -> dict[str
     }
 
 
-def _unit(columns: Sequence[Sequence[Value]]) -> tuple[float, str]:
+def _time_unit(columns: Sequence[Sequence[TableValue]]) -> tuple[float, str]:
     """The unit in which the smallest time of all columns is at least 1."""
     times = [value for values in columns for value in values if isinstance(value, int | float) and value > 0]
     return next((unit for unit in _UNITS if min(times, default=1.0) >= unit[0]), _UNITS[-1])
 
 
-def _shown(header: str, unit: tuple[float, str]) -> tuple[str, float, str]:
-    """Header, what a value is divided by, and the form of a number."""
+def _column_format(header: str, unit: tuple[float, str]) -> tuple[str, float, str]:
+    """Return a column's displayed header, value divisor and format spec."""
     if header.endswith("[s]"):
         return header.removesuffix("[s]") + f"[{unit[1]}]", unit[0], ".4g"
     if header.endswith("[%]"):
@@ -82,11 +84,11 @@ def _shown(header: str, unit: tuple[float, str]) -> tuple[str, float, str]:
     return header, 1.0, ".4g"
 
 
-def _text(value: Value, scale: float, form: str) -> str:
+def _format_value(value: TableValue, scale: float, format_spec: str) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, int) and scale == 1.0:
         return str(value)
-    return value if isinstance(value, str) else format(value / scale, form)
+    return value if isinstance(value, str) else format(value / scale, format_spec)

@@ -1,13 +1,13 @@
-"""Which cells can be believed, and whether what they say reaches the bars.
+"""Decide which measurements are trustworthy and whether the simulator meets the accuracy thresholds.
 
-    bandwidth term    seconds per step in which the busiest link carries bytes, at its full rate
+    bandwidth term    seconds per step that the busiest link needs at full bandwidth
     trustworthy       bandwidth term >= factor * (collective of 4-byte messages), and host busy < its limit
     error             simulated / measured - 1, of the step time; of a phase, the difference / the measured step time
     tau               Kendall's tau-b of the measured and the simulated step times of the strategies of a group
     same order        no two strategies of a group whose measured times differ by more than a tie are simulated the
                       other way round
 
-Bars hold for the trustworthy cells of a grid. A cell that failed has no error and counts as not trustworthy.
+Thresholds apply to a grid's trustworthy cases. A failed case has no error value and is not trustworthy.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from geartrain.analysis.validation.cells import Outcome
-from geartrain.analysis.validation.grid import Bars, Trust
+from geartrain.analysis.validation.case_runner import CaseOutcome
+from geartrain.analysis.validation.grid import AccuracyThresholds, TrustCriteria
 
 
 @dataclass(frozen=True)
-class Bar:
-    """One thing to be reached.
+class ThresholdCheck:
+    """The result of checking one accuracy threshold.
 
     Attributes:
-        grid: whose cells it holds for.
-        what: in words, with the limit.
-        found: the figure; None when there was nothing to take it of.
-        worst: what the figure is owed to, where that can be named.
+        grid: Name of the grid.
+        what: Description of the threshold, including its limit.
+        found: Observed value; None if there was no data.
+        worst: The cases responsible for the value, if identifiable.
     """
 
     grid: str
@@ -40,13 +40,13 @@ class Bar:
     worst: str = ""
 
     def __str__(self) -> str:
-        found = "nothing to judge" if self.found is None else f"{self.found:.3g}"
-        owed = f" ({self.worst})" if self.worst else ""
-        return f"{self.grid}: {self.what}: {found}{owed}{'' if self.met else '   MISSED'}"
+        value = "nothing to judge" if self.found is None else f"{self.found:.3g}"
+        culprit = f" ({self.worst})" if self.worst else ""
+        return f"{self.grid}: {self.what}: {value}{culprit}{'' if self.met else '   MISSED'}"
 
 
-def why_not(outcome: Outcome, trust: Trust) -> str | None:
-    """Why a cell is not trustworthy; None if it is, or ran on this machine itself, where the rule has no meaning."""
+def untrusted_reason(outcome: CaseOutcome, trust: TrustCriteria) -> str | None:
+    """Return why a case is untrustworthy, or None. Real runs are rejected only if they failed."""
     if outcome.failed or outcome.step_error is None:
         return "failed"
     if outcome.case.engine == "real":
@@ -63,7 +63,7 @@ def why_not(outcome: Outcome, trust: Trust) -> str | None:
     return "host-bound: " + ", ".join(reasons) if reasons else None
 
 
-def kendall(xs: Sequence[float], ys: Sequence[float]) -> float | None:
+def kendall_tau(xs: Sequence[float], ys: Sequence[float]) -> float | None:
     """Kendall's tau-b, in [-1, 1]; None where one side has fewer than two different values.
 
     (concordant - discordant) / sqrt((pairs untied in x) * (pairs untied in y))
@@ -76,7 +76,7 @@ def kendall(xs: Sequence[float], ys: Sequence[float]) -> float | None:
     return sum(x * y for x, y in signs) / math.sqrt(untied_x * untied_y)
 
 
-def swapped(measured: Sequence[float], simulated: Sequence[float], tie: float) -> list[tuple[int, int]]:
+def misordered_pairs(measured: Sequence[float], simulated: Sequence[float], tie: float) -> list[tuple[int, int]]:
     """Pairs (i, j) in which i was measured faster by more than `tie`, and j simulated faster."""
     return [
         (i, j)
@@ -85,63 +85,95 @@ def swapped(measured: Sequence[float], simulated: Sequence[float], tie: float) -
     ]
 
 
-def judge(outcomes: Sequence[Outcome], trust: Trust, bars: Bars) -> list[Bar]:
-    """The bars of every grid that is judged, in order."""
-    found: list[Bar] = []
-    for grid in dict.fromkeys(one.case.grid for one in outcomes if one.case.judged):
-        here = [one for one in outcomes if one.case.grid == grid]
-        found += _judge_grid(grid, here, [one for one in here if why_not(one, trust) is None], bars)
-    return found
+def check_thresholds(
+    outcomes: Sequence[CaseOutcome], trust: TrustCriteria, thresholds: AccuracyThresholds
+) -> list[ThresholdCheck]:
+    """Check the thresholds of every judged grid, in order."""
+    checks: list[ThresholdCheck] = []
+    for grid in dict.fromkeys(outcome.case.grid for outcome in outcomes if outcome.case.judged):
+        grid_outcomes = [outcome for outcome in outcomes if outcome.case.grid == grid]
+        checks += _check_grid(
+            grid,
+            grid_outcomes,
+            [outcome for outcome in grid_outcomes if untrusted_reason(outcome, trust) is None],
+            thresholds,
+        )
+    return checks
 
 
-def _judge_grid(grid: str, all_cells: Sequence[Outcome], believed: Sequence[Outcome], bars: Bars) -> list[Bar]:
-    share = len(believed) / len(all_cells)
-    errors = [(abs(one.step_error), str(one.case)) for one in believed if one.step_error is not None]
+def _check_grid(
+    grid: str, all_cells: Sequence[CaseOutcome], trusted: Sequence[CaseOutcome], thresholds: AccuracyThresholds
+) -> list[ThresholdCheck]:
+    fraction = len(trusted) / len(all_cells)
+    errors = [(abs(outcome.step_error), str(outcome.case)) for outcome in trusted if outcome.step_error is not None]
     median = statistics.median(error for error, _ in errors) if errors else None
-    worst, owed = max(errors, default=(None, ""))
-    pairs = [line for cells in grouped(believed).values() for line in _swaps(cells, bars.tie)]
-    failed = [str(one.case) for one in all_cells if one.failed]
+    worst, culprit = max(errors, default=(None, ""))
+    pairs = [line for cells in group_by_setup(trusted).values() for line in _describe_misordered(cells, thresholds.tie)]
+    failed = [str(outcome.case) for outcome in all_cells if outcome.failed]
     return [
-        Bar(grid, f"share of trustworthy cells, at least {bars.trustworthy:g}", share, share >= bars.trustworthy),
-        Bar(grid, f"median step-time error, at most {bars.median:g}", median, _within(median, bars.median)),
-        Bar(grid, f"worst step-time error, at most {bars.worst:g}", worst, _within(worst, bars.worst), owed),
-        Bar(
+        ThresholdCheck(
+            grid,
+            f"share of trustworthy cells, at least {thresholds.trustworthy:g}",
+            fraction,
+            fraction >= thresholds.trustworthy,
+        ),
+        ThresholdCheck(
+            grid, f"median step-time error, at most {thresholds.median:g}", median, _within(median, thresholds.median)
+        ),
+        ThresholdCheck(
+            grid,
+            f"worst step-time error, at most {thresholds.worst:g}",
+            worst,
+            _within(worst, thresholds.worst),
+            culprit,
+        ),
+        ThresholdCheck(
             grid,
             "strategies in another order, none",
             len(pairs) if errors else None,
             bool(errors) and not pairs,
             "; ".join(pairs),
         ),
-        Bar(grid, "cells that failed, none", len(failed), not failed, "; ".join(failed)),
+        ThresholdCheck(grid, "cells that failed, none", len(failed), not failed, "; ".join(failed)),
     ]
 
 
-def grouped(outcomes: Iterable[Outcome]) -> dict[tuple[str, str, str, int], list[Outcome]]:
-    """Cells that differ by nothing but the strategy, together."""
-    groups: dict[tuple[str, str, str, int], list[Outcome]] = {}
-    for one in outcomes:
-        groups.setdefault(one.case.group, []).append(one)
+def group_by_setup(outcomes: Iterable[CaseOutcome]) -> dict[tuple[str, str, str, int], list[CaseOutcome]]:
+    """Group outcomes whose cases differ only in strategy."""
+    groups: dict[tuple[str, str, str, int], list[CaseOutcome]] = {}
+    for outcome in outcomes:
+        groups.setdefault(outcome.case.group, []).append(outcome)
     return groups
 
 
-def tau_of(cells: Sequence[Outcome]) -> float | None:
-    """Rank correlation of the strategies of a group; cells that failed are left out."""
-    return kendall(*_step_times(cells)[1:])
+def rank_correlation(cells: Sequence[CaseOutcome]) -> float | None:
+    """Return Kendall's tau between measured and simulated step times, ignoring failed cases."""
+    return kendall_tau(*_step_times(cells)[1:])
 
 
-def _swaps(cells: Sequence[Outcome], tie: float) -> list[str]:
-    ran, measured, simulated = _step_times(cells)
-    return [f"{ran[i].case} and {ran[j].case.strategy}" for i, j in swapped(measured, simulated, tie)]
+def _describe_misordered(cells: Sequence[CaseOutcome], tie: float) -> list[str]:
+    completed, measured, simulated = _step_times(cells)
+    return [
+        f"{completed[i].case} and {completed[j].case.strategy}" for i, j in misordered_pairs(measured, simulated, tie)
+    ]
 
 
-def _step_times(cells: Sequence[Outcome]) -> tuple[list[Outcome], list[float], list[float]]:
+def _step_times(cells: Sequence[CaseOutcome]) -> tuple[list[CaseOutcome], list[float], list[float]]:
     """The cells that ran, with their measured and simulated step times."""
-    ran = [(one, one.measured.step_time, one.simulated.step_time) for one in cells if one.measured and one.simulated]
-    return [one for one, _, _ in ran], [measured for _, measured, _ in ran], [simulated for _, _, simulated in ran]
+    completed = [
+        (outcome, outcome.measured.step_time, outcome.simulated.step_time)
+        for outcome in cells
+        if outcome.measured and outcome.simulated
+    ]
+    return (
+        [outcome for outcome, _, _ in completed],
+        [measured for _, measured, _ in completed],
+        [simulated for _, _, simulated in completed],
+    )
 
 
-def _within(found: float | None, limit: float) -> bool:
-    return found is not None and found <= limit
+def _within(value: float | None, limit: float) -> bool:
+    return value is not None and value <= limit
 
 
 def _sign(value: float) -> int:

@@ -1,1 +1,1 @@
-"""Strategies inside the training loops of other libraries, one module for each, behind an extra of the package."""
+"""Integrations with other training libraries and experiment trackers, installed as package extras."""

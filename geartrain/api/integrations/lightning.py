@@ -14,7 +14,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
 from torch.optim import Optimizer
 
-from geartrain.api.integrations.library_loop import FOLDER, LibraryLoop
+from geartrain.api.integrations.library_loop import STATE_FOLDER_SUFFIX, LibraryLoop
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.strategy import Strategy
 
@@ -22,22 +22,23 @@ StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
 
 
 class GeartrainStrategy(DDPStrategy):
-    """Trains as Lightning's DDPStrategy does, with the exchange of a geartrain strategy in place of the all-reduce.
+    """A Lightning `DDPStrategy` that uses a geartrain strategy instead of DDP's all-reduce.
 
-    Processes, devices, samplers and metrics are those of DDP. The LightningModule does not change; gradient
-    accumulation, clipping, schedulers, callbacks and checkpoints work. A checkpoint `NAME.ckpt` has a folder
-    `NAME.ckpt.geartrain` beside it if the strategy has a state to go on with.
+    Processes, devices, samplers and metrics work as with DDP, and the LightningModule needs no changes. Gradient
+    accumulation, clipping, schedulers, callbacks and checkpoints are supported. If the strategy has state, it is saved
+    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`.
 
     Args:
-        strategy: in text or a value; one that is attachable.
-        skip_unused: like DDP's `find_unused_parameters`, see `geartrain.attach`.
-        process_group_backend, timeout, start_method: as of Lightning's DDPStrategy.
+        strategy: An attachable `Strategy`, or its string form.
+        skip_unused: Like DDP's `find_unused_parameters`; see `geartrain.attach`.
+        process_group_backend, timeout, start_method: See Lightning's `DDPStrategy`.
+
+    Raises:
+        StrategyError: For a non-attachable strategy, multiple optimizers, or float16 mixed precision with a strategy
+            whose replicas diverge.
 
     Example:
         trainer = Trainer(accelerator="gpu", devices=8, strategy=GeartrainStrategy("diloco:period=50"))
-
-    Raises StrategyError for strategies that fit into no loop, for several optimizers, and for float16 mixed precision
-    where workers train models of their own.
     """
 
     def __init__(
@@ -54,39 +55,41 @@ class GeartrainStrategy(DDPStrategy):
         self._accumulating = False
 
     def configure_ddp(self) -> None:
-        """The model stays as it is: nothing but the strategy exchanges."""
+        """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
 
     def on_train_start(self) -> None:
-        """Weights and optimizer are there, also those of a checkpoint."""
+        """Attach the strategy, now that the weights and optimizer are initialized or restored."""
         super().on_train_start()
         trainer = self.lightning_module.trainer
         self._loop.begin(
             self.lightning_module,
             self.optimizers,
-            accumulate=trainer.accumulate_grad_batches,
+            num_microbatches=trainer.accumulate_grad_batches,
             last_backward=lambda: not self._accumulating,
-            scaled=getattr(self.precision_plugin, "scaler", None) is not None,
-            clips=bool(trainer.gradient_clip_val),
+            uses_grad_scaler=getattr(self.precision_plugin, "scaler", None) is not None,
+            clips_gradients=bool(trainer.gradient_clip_val),
         )
         if trainer.ckpt_path is not None:
-            self._loop.load(_beside(trainer.ckpt_path))
+            self._loop.load(_state_folder_for(trainer.ckpt_path))
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
-        """Lightning accumulates: the backwards in here are not the last of their step."""
-        before, self._accumulating = self._accumulating, True
+        """Mark the backward passes inside this block as gradient accumulation, so that they do not synchronize."""
+        previous, self._accumulating = self._accumulating, True
         try:
             yield
         finally:
-            self._accumulating = before
+            self._accumulating = previous
 
     def optimizer_step(
         self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **options: Any
     ) -> Any:
-        """Run the closure, which has forward and backward in it, before the step begins and not inside of it."""
-        first = [closure()]
-        stepper = self._loop.optimizer or optimizer
-        return super().optimizer_step(stepper, lambda: first.pop() if first else closure(), model, **options)
+        """Run the closure (forward and backward) before the optimizer step rather than inside it."""
+        cached_loss = [closure()]
+        active_optimizer = self._loop.optimizer or optimizer
+        return super().optimizer_step(
+            active_optimizer, lambda: cached_loss.pop() if cached_loss else closure(), model, **options
+        )
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
@@ -97,8 +100,8 @@ class GeartrainStrategy(DDPStrategy):
         self._loop.end()
 
     def teardown(self) -> None:
-        """After errors, too."""
-        self._loop.leave()
+        """Detach the strategy. Lightning also calls this after errors."""
+        self._loop.abort()
         super().teardown()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
@@ -108,20 +111,20 @@ class GeartrainStrategy(DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        if "optimizer_states" in checkpoint:  # else only weights were asked for
-            self._loop.save(_beside(filepath))
+        if "optimizer_states" in checkpoint:  # skip weights-only checkpoints
+            self._loop.save(_state_folder_for(filepath))
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
         if self.local_rank == 0:
-            shutil.rmtree(_beside(filepath), ignore_errors=True)
+            shutil.rmtree(_state_folder_for(filepath), ignore_errors=True)
 
 
 class GeartrainFabricStrategy(FabricDDPStrategy):
-    """The same for Lightning Fabric; `finish()` ends the training.
+    """The Lightning Fabric counterpart of `GeartrainStrategy`. Call `finish()` after training.
 
     Args:
-        strategy, skip_unused, process_group_backend, timeout, start_method: as of `GeartrainStrategy`.
+        strategy, skip_unused, process_group_backend, timeout, start_method: See `GeartrainStrategy`.
 
     Example:
         fabric = Fabric(devices=8, strategy=GeartrainFabricStrategy("diloco:period=50"))
@@ -142,20 +145,22 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
     ) -> None:
         super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
         self._loop = LibraryLoop(strategy, skip_unused=skip_unused)
-        self._backward_sync_control = _Accumulation()
+        self._backward_sync_control = _BackwardSyncControl()
         self._modules: list[nn.Module] = []
         self._optimizers: list[Optimizer] = []
 
     def setup_module(self, module: nn.Module) -> nn.Module:
-        """The model stays as it is: nothing but the strategy exchanges."""
+        """Return the module without a DDP wrapper, because the geartrain strategy does all communication."""
         self._modules.append(module)
         return module
 
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         """Attach the strategy to the optimizer and the module that has its parameters."""
         self._optimizers.append(optimizer)
-        trained = optimizer.param_groups[0]["params"][0]
-        owners = [module for module in self._modules if any(trained is parameter for parameter in module.parameters())]
+        first_param = optimizer.param_groups[0]["params"][0]
+        owners = [
+            module for module in self._modules if any(first_param is parameter for parameter in module.parameters())
+        ]
         if not owners:
             raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
         self._model = owners[0]
@@ -166,56 +171,56 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         self._loop.begin(
             self._model,
             self._optimizers,
-            accumulate=1,
+            num_microbatches=1,
             last_backward=lambda: not self._backward_sync_control.accumulating,
-            scaled=getattr(self.precision, "scaler", None) is not None,
+            uses_grad_scaler=getattr(self.precision, "scaler", None) is not None,
         )
 
     def optimizer_step(self, optimizer: Optimizer, **options: Any) -> Any:
         return super().optimizer_step(self._loop.optimizer or optimizer, **options)
 
     def finish(self) -> None:
-        """Training is complete: what is in flight arrives, and all workers have the same model."""
+        """Complete in-flight communication and detach the strategy. All workers then have the same model."""
         self._loop.end()
         self._optimizers.clear()
 
     def apply_pending_updates(self) -> None:
-        """Bring the model up to date before an evaluation, for strategies like `dear`; on all workers."""
+        """Apply updates that strategies such as `dear` defer. Call on all workers before evaluation."""
         self._loop.apply_pending_updates()
 
     def save_checkpoint(self, path: str | Path, state: dict[str, Any], *options: Any, **named: Any) -> None:
         self._loop.apply_pending_updates()
         super().save_checkpoint(path, state, *options, **named)
-        self._loop.save(_beside(path))
+        self._loop.save(_state_folder_for(path))
 
     def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
-        rest = super().load_checkpoint(path, state, *options, **named)
-        if isinstance(state, Mapping) and self._loop.optimizer is not None:  # else it is a look at the file
-            self._loop.leave()
+        remainder = super().load_checkpoint(path, state, *options, **named)
+        if isinstance(state, Mapping) and self._loop.optimizer is not None:  # otherwise nothing is restored
+            self._loop.abort()
             self._begin()
-            self._loop.load(_beside(path))
-        return rest
+            self._loop.load(_state_folder_for(path))
+        return remainder
 
 
-class _Accumulation:
-    """What Fabric asks for `no_backward_sync`."""
+class _BackwardSyncControl:
+    """Implements Fabric's `no_backward_sync` by tracking whether gradients are being accumulated."""
 
     accumulating = False
 
     def no_backward_sync(self, module: nn.Module, enabled: bool) -> AbstractContextManager[None]:
-        return self._without(enabled)
+        return self._set_accumulating(enabled)
 
     @contextmanager
-    def _without(self, enabled: bool) -> Iterator[None]:
-        before, self.accumulating = self.accumulating, enabled
+    def _set_accumulating(self, enabled: bool) -> Iterator[None]:
+        previous, self.accumulating = self.accumulating, enabled
         try:
             yield
         finally:
-            self.accumulating = before
+            self.accumulating = previous
 
 
-def _beside(checkpoint: str | Path) -> Path:
-    """Where the strategy's state stands for a checkpoint; links lead to the checkpoint itself."""
+def _state_folder_for(checkpoint: str | Path) -> Path:
+    """Return the folder for the strategy state of a checkpoint, resolving symbolic links."""
     if "://" in str(checkpoint):
         raise StrategyError(f"checkpoints of this strategy are folders on a file system, and {checkpoint} is not")
-    return Path(str(Path(checkpoint).resolve()) + FOLDER)
+    return Path(str(Path(checkpoint).resolve()) + STATE_FOLDER_SUFFIX)

@@ -1,7 +1,7 @@
-"""Finished runs for experiment trackers and data frames: TensorBoard, Weights & Biases, MLflow, CSV and Parquet.
+"""Exports finished runs to TensorBoard, Weights & Biases, MLflow, CSV or Parquet.
 
-They are read from the folders that `compare --out` writes, so runs of every engine can be sent, also later and from
-another machine.
+Runs are read from the folders that `compare --out` writes, so they can be exported for any engine, at any time and from
+any machine.
 """
 
 from __future__ import annotations
@@ -12,41 +12,41 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.report.answer import as_csv
+from geartrain.analysis.report.result import as_csv
 from geartrain.analysis.report.run_loader import SavedRun, read_runs, step_rows
-from geartrain.common.errors import ConfigurationError, UnknownName
-from geartrain.common.write import make_folder, write_together
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.write import make_folder, write_files_atomically
 
 Row = dict[str, Any]
 
-_OF_SLOWEST = ("time", "compute", "exposed_communication", "wait")
+_SLOWEST_WORKER_FIELDS = ("time", "compute", "exposed_communication", "wait")
 
 
 @dataclass(frozen=True)
-class Tracked:
-    """A run as trackers want it, in SI units.
+class ExportedRun:
+    """A run in the form that experiment trackers expect, in SI units.
 
     Attributes:
-        name: of its folder.
-        settings: what decided how it went.
-        results: what came of it; what was not measured is left out.
-        steps: of each step its number, the loss of the global batch, the seconds since training began, how long the
-            slowest worker took for it and with what, and the bytes that a worker sent on average.
+        name: Name of the run's folder.
+        config: The run's configuration.
+        results: Summary metrics. Those that were not measured are omitted.
+        steps: One row per step: step number, global loss, seconds since the start, the slowest worker's time and its
+            breakdown, and mean bytes sent per worker.
     """
 
     name: str
-    settings: Row
+    config: Row
     results: dict[str, float]
     steps: Sequence[Row]
 
 
 def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
-    """Send the finished runs of some folders to a tracker, or write them as tables; returns their names.
+    """Export finished runs to an experiment tracker or to table files, and return their names.
 
     Args:
-        folders: that `compare` wrote with `out`.
-        to: "tensorboard:FOLDER", "wandb:PROJECT", "mlflow:EXPERIMENT", "csv:FOLDER" or "parquet:FOLDER". Trackers
-            take their own settings from their environment variables, like WANDB_MODE and MLFLOW_TRACKING_URI.
+        folders: Output folders of `compare`.
+        to: "tensorboard:FOLDER", "wandb:PROJECT", "mlflow:EXPERIMENT", "csv:FOLDER" or "parquet:FOLDER". Trackers are
+            configured by their usual environment variables, such as WANDB_MODE and MLFLOW_TRACKING_URI.
 
     Example:
         geartrain.compare(task="digits", workers=2, out="runs")
@@ -56,21 +56,21 @@ def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
     """
     kind, _, target = to.partition(":")
     if kind not in TRACKERS:
-        raise UnknownName("tracker", kind, TRACKERS)
+        raise UnknownNameError("tracker", kind, TRACKERS)
     if not target:
-        raise ConfigurationError(f"say where to: {kind}:{_TARGETS[kind]}")
+        raise ConfigurationError(f"say where to: {kind}:{_TARGET_PLACEHOLDERS[kind]}")
     paths = [folders] if isinstance(folders, str | Path) else folders
-    runs = [_tracked(run) for run in read_runs([Path(path) for path in paths]) if run.folder is not None]
+    runs = [_to_exported_run(run) for run in read_runs([Path(path) for path in paths]) if run.folder is not None]
     if not runs:
         raise ConfigurationError("none of these runs has left files that could be sent")
     TRACKERS[kind](runs, target)
     return [run.name for run in runs]
 
 
-def _tracked(run: SavedRun) -> Tracked:
+def _to_exported_run(run: SavedRun) -> ExportedRun:
     assert run.folder is not None, "it has left files"
     config, summary = run.raw.get("config", {}), run.raw.get("summary", {})
-    settings = {
+    run_config = {
         "strategy": run.strategy,
         "cluster": run.cluster,
         "engine": run.engine,
@@ -79,10 +79,10 @@ def _tracked(run: SavedRun) -> Tracked:
         **{name: config[name] for name in ("batch", "seed") if name in config},
     }
     results = {name: float(value) for name, value in summary.items() if _is_number(value) and name != "ranks"}
-    return Tracked(run.folder.name, settings, results, list(_steps(run)))
+    return ExportedRun(run.folder.name, run_config, results, list(_step_metrics(run)))
 
 
-def _steps(run: SavedRun) -> Iterator[Row]:
+def _step_metrics(run: SavedRun) -> Iterator[Row]:
     assert run.folder is not None, "it has left files"
     services = {rank.get("rank") for rank in run.ranks if rank.get("role", "worker") != "worker"}
     curve = {point.step: point for point in run.curve}
@@ -92,22 +92,22 @@ def _steps(run: SavedRun) -> Iterator[Row]:
             steps.setdefault(row["step"], []).append(row)
     for step, rows in sorted(steps.items()):
         slowest = max(rows, key=lambda row: row.get("time") or 0.0)
-        told = {f"step_{name}" if name == "time" else name: slowest.get(name) for name in _OF_SLOWEST}
-        told["bytes_sent"] = sum(row.get("bytes") or 0 for row in rows) / len(rows)
+        metrics = {f"step_{name}" if name == "time" else name: slowest.get(name) for name in _SLOWEST_WORKER_FIELDS}
+        metrics["bytes_sent"] = sum(row.get("bytes") or 0 for row in rows) / len(rows)
         if step in curve:
-            told.update(loss=curve[step].loss, training_time=curve[step].time)
-        yield {"step": step, **{name: value for name, value in told.items() if _is_number(value)}}
+            metrics.update(loss=curve[step].loss, training_time=curve[step].time)
+        yield {"step": step, **{name: value for name, value in metrics.items() if _is_number(value)}}
 
 
 def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-# --- where to ---------------------------------------------------------------------------------------------------------
+# --- exporters ---
 
 
-def _tensorboard(runs: Sequence[Tracked], target: str) -> None:
-    _library("tensorboard", "tensorboard")
+def _export_tensorboard(runs: Sequence[ExportedRun], target: str) -> None:
+    _import_optional("tensorboard", "tensorboard")
     from torch.utils.tensorboard import SummaryWriter
 
     for run in runs:
@@ -117,37 +117,37 @@ def _tensorboard(runs: Sequence[Tracked], target: str) -> None:
                     if name != "step":
                         writer.add_scalar(name, value, row["step"])
             writer.add_hparams(
-                run.settings, {f"result/{name}": value for name, value in run.results.items()}, run_name="."
+                run.config, {f"result/{name}": value for name, value in run.results.items()}, run_name="."
             )
 
 
-def _wandb(runs: Sequence[Tracked], target: str) -> None:
-    wandb = _library("wandb", "wandb")
+def _export_wandb(runs: Sequence[ExportedRun], target: str) -> None:
+    wandb = _import_optional("wandb", "wandb")
     for run in runs:
-        with wandb.init(project=target, name=run.name, config=run.settings) as there:
+        with wandb.init(project=target, name=run.name, config=run.config) as wandb_run:
             for row in run.steps:
-                there.log({name: value for name, value in row.items() if name != "step"}, step=row["step"])
-            there.summary.update(run.results)
+                wandb_run.log({name: value for name, value in row.items() if name != "step"}, step=row["step"])
+            wandb_run.summary.update(run.results)
 
 
-def _mlflow(runs: Sequence[Tracked], target: str) -> None:
-    mlflow = _library("mlflow", "mlflow")
+def _export_mlflow(runs: Sequence[ExportedRun], target: str) -> None:
+    mlflow = _import_optional("mlflow", "mlflow")
     mlflow.set_experiment(target)
     for run in runs:
         with mlflow.start_run(run_name=run.name):
-            mlflow.log_params(run.settings)
+            mlflow.log_params(run.config)
             for row in run.steps:
                 mlflow.log_metrics({name: value for name, value in row.items() if name != "step"}, step=row["step"])
             mlflow.log_metrics({f"result/{name}": value for name, value in run.results.items()})
 
 
-def _csv(runs: Sequence[Tracked], target: str) -> None:
+def _export_csv(runs: Sequence[ExportedRun], target: str) -> None:
     make_folder(Path(target))
-    write_together({Path(target, f"{name}.csv"): as_csv(rows) for name, rows in _tables(runs).items()})
+    write_files_atomically({Path(target, f"{name}.csv"): as_csv(rows) for name, rows in _tables(runs).items()})
 
 
-def _parquet(runs: Sequence[Tracked], target: str) -> None:
-    arrow, parquet = _library("pyarrow", "pyarrow"), _library("pyarrow.parquet", "pyarrow")
+def _export_parquet(runs: Sequence[ExportedRun], target: str) -> None:
+    arrow, parquet = _import_optional("pyarrow", "pyarrow"), _import_optional("pyarrow.parquet", "pyarrow")
     make_folder(Path(target))
     contents = {}
     for name, rows in _tables(runs).items():
@@ -156,33 +156,33 @@ def _parquet(runs: Sequence[Tracked], target: str) -> None:
         buffer = arrow.BufferOutputStream()
         parquet.write_table(table, buffer)
         contents[Path(target, f"{name}.parquet")] = buffer.getvalue().to_pybytes()
-    write_together(contents)
+    write_files_atomically(contents)
 
 
-def _tables(runs: Sequence[Tracked]) -> dict[str, list[Row]]:
-    """A row for each run, and one for each step of each run."""
+def _tables(runs: Sequence[ExportedRun]) -> dict[str, list[Row]]:
+    """Return a "runs" table with one row per run and a "steps" table with one row per step."""
     return {
-        "runs": [{"run": run.name, **run.settings, **run.results} for run in runs],
+        "runs": [{"run": run.name, **run.config, **run.results} for run in runs],
         "steps": [{"run": run.name, **row} for run in runs for row in run.steps],
     }
 
 
-def _library(module: str, package: str) -> Any:
+def _import_optional(module: str, package: str) -> Any:
     try:
         return import_module(module)
     except ImportError as error:
         raise ConfigurationError(f"this needs {package}, which is not installed: pip install {package}") from error
 
 
-TRACKERS: Mapping[str, Callable[[Sequence[Tracked], str], None]] = {
-    "csv": _csv,
-    "mlflow": _mlflow,
-    "parquet": _parquet,
-    "tensorboard": _tensorboard,
-    "wandb": _wandb,
+TRACKERS: Mapping[str, Callable[[Sequence[ExportedRun], str], None]] = {
+    "csv": _export_csv,
+    "mlflow": _export_mlflow,
+    "parquet": _export_parquet,
+    "tensorboard": _export_tensorboard,
+    "wandb": _export_wandb,
 }
 
-_TARGETS = {
+_TARGET_PLACEHOLDERS = {
     "csv": "FOLDER",
     "mlflow": "EXPERIMENT",
     "parquet": "FOLDER",

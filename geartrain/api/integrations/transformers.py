@@ -8,92 +8,93 @@ from typing import Any
 from torch import nn
 from transformers import Trainer
 
-from geartrain.api.integrations.library_loop import FOLDER, LibraryLoop
+from geartrain.api.integrations.library_loop import STATE_FOLDER_SUFFIX, LibraryLoop
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.strategy import Strategy
 
 
 class GeartrainTrainer(Trainer):
-    """Trains as Hugging Face's Trainer does, with the exchange of a geartrain strategy in place of DDP's all-reduce.
+    """A Hugging Face `Trainer` that uses a geartrain strategy instead of DDP's all-reduce.
 
-    A callback could not do this: the Trainer wraps the model with DDP before it calls any. Put before another Trainer
-    class, this one does the same for that one. Checkpoints have a folder `.geartrain` if the strategy has a state to go
-    on with.
+    This is a subclass because the Trainer wraps the model in DDP before any callback runs. To combine it with another
+    Trainer subclass, list it first among the bases. If the strategy has state, checkpoints contain a `.geartrain`
+    folder.
 
     Args:
-        strategy: in text or a value; one that is attachable. All other arguments are the Trainer's.
-        skip_unused: like `ddp_find_unused_parameters`, see `geartrain.attach`.
+        strategy: An attachable `Strategy`, or its string form. Other arguments are passed to `Trainer`.
+        skip_unused: Like `ddp_find_unused_parameters`; see `geartrain.attach`.
+
+    Raises:
+        StrategyError: For a non-attachable strategy, FSDP, DeepSpeed, `auto_find_batch_size`, or `fp16` with a strategy
+            whose replicas diverge.
 
     Example:
         trainer = GeartrainTrainer(strategy="diloco:period=50", model=model, args=args, train_dataset=rows)
 
         class Translation(GeartrainTrainer, Seq2SeqTrainer):
             pass
-
-    Raises StrategyError for strategies that fit into no loop, for FSDP, DeepSpeed and `auto_find_batch_size`, and for
-    `fp16` where workers train models of their own.
     """
 
     def __init__(self, *args: Any, strategy: str | Strategy, skip_unused: bool = False, **options: Any) -> None:
         self._loop = LibraryLoop(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
         super().__init__(*args, **options)
-        taken = {
+        conflicting_features = {
             "FSDP": self.is_fsdp_enabled,
             "DeepSpeed": self.is_deepspeed_enabled,
             "auto_find_batch_size": self.args.auto_find_batch_size,
         }
-        for name, wanted in taken.items():
-            if wanted:
+        for name, enabled in conflicting_features.items():
+            if enabled:
                 raise StrategyError(
                     f"{name} and {self._loop.strategy.name} cannot train together; leave {name} out of the "
                     "TrainingArguments, or use a Trainer without a strategy"
                 )
 
     def train(self, *args: Any, **options: Any) -> Any:
-        """As of the Trainer. Afterwards all workers have the same model."""
+        """Run `Trainer.train`. Afterwards all workers have the same model."""
         self._checkpoint = None
         try:
             output = super().train(*args, **options)
-            self._end()
+            self._detach_strategy()
             return output
         finally:
-            self._loop.leave()
+            self._loop.abort()
 
     def training_step(self, model: nn.Module, *args: Any, **options: Any) -> Any:
-        """The first one attaches the strategy: weights and optimizer are there, also those of a checkpoint."""
+        """Run a training step. The first call attaches the strategy, after any checkpoint has been loaded."""
         if self._loop.optimizer is None:
-            self._begin()
+            self._attach_strategy()
         return super().training_step(model, *args, **options)
 
-    def _begin(self) -> None:
+    def _attach_strategy(self) -> None:
         self._loop.begin(
             self.model,
             [self.optimizer.optimizer],
-            accumulate=self.args.gradient_accumulation_steps,
+            num_microbatches=self.args.gradient_accumulation_steps,
             last_backward=lambda: self.accelerator.sync_gradients,
-            scaled=self.accelerator.scaler is not None,
-            clips=bool(self.args.max_grad_norm),
+            uses_grad_scaler=self.accelerator.scaler is not None,
+            clips_gradients=bool(self.args.max_grad_norm),
         )
         if self._checkpoint is not None:
-            self._loop.load(Path(self._checkpoint, FOLDER))
-        # The Trainer steps with Accelerate's wrapper, and that one with what is in it.
-        self._own_optimizer, self.optimizer.optimizer = self.optimizer.optimizer, self._loop.optimizer
+            self._loop.load(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
+        # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it.
+        self._original_optimizer, self.optimizer.optimizer = self.optimizer.optimizer, self._loop.optimizer
 
-    def _end(self) -> None:
+    def _detach_strategy(self) -> None:
         if self._loop.optimizer is not None:
             self._loop.end()
-            self.optimizer.optimizer = self._own_optimizer
+            self.optimizer.optimizer = self._original_optimizer
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
-        """Also of `predict`: the model has all updates."""
+        """Apply deferred updates before evaluation or prediction."""
         self._loop.apply_pending_updates()
         return super().evaluation_loop(*args, **options)
 
-    # --- what the Trainer calls between its public methods ----------------------------------------------------------
+    # --- overrides of private Trainer methods ---
 
     def _wrap_model(self, model: nn.Module, training: bool = True, *args: Any, **options: Any) -> nn.Module:
-        """Prepared for its device and precision but not wrapped with DDP, the model is left as it is afterwards."""
+        """Prepare the model for its device and precision, and keep the Trainer from wrapping it in DDP."""
         if training:
             model = self.accelerator.prepare_model(model, evaluation_mode=True)
         wrapped: nn.Module = super()._wrap_model(model, training, *args, **options)
@@ -105,13 +106,13 @@ class GeartrainTrainer(Trainer):
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
-        self._loop.save(Path(output_dir, FOLDER))
+        self._loop.save(Path(output_dir, STATE_FOLDER_SUFFIX))
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
         self._checkpoint = checkpoint
 
     def _load_best_model(self) -> None:
-        """After the last step: what is in flight must not arrive in the best model."""
-        self._end()
+        """Finish the strategy before loading the best model, so that in-flight updates cannot modify it."""
+        self._detach_strategy()
         super()._load_best_model()

@@ -10,114 +10,119 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from geartrain.cli.output import kept, print_json, results, tell, told
-from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownName
-from geartrain.common.units import format_flops, format_rate, format_size, format_time, parse_size
-from geartrain.common.write import check_file, write_together
+from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
+from geartrain.common.units import format_bandwidth, format_flops, format_size, format_time, parse_size
+from geartrain.common.write import check_writable, write_files_atomically
 from geartrain.perf.cluster import Cluster, Placement, dump_cluster, load_cluster
-from geartrain.perf.trace.text import print_whole, time_text
+from geartrain.perf.trace.text import format_table_time, print_full_width
 
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
 
+    from geartrain.analysis.calibration.budget import MeasurementBudget
     from geartrain.analysis.calibration.calibrate import Calibration
-    from geartrain.analysis.calibration.effort import Effort
-    from geartrain.analysis.calibration.site import Site
+    from geartrain.analysis.calibration.runners import BenchmarkRunner
 
 ENGINES = ("real", "emulated", "simulated")
-SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"
+DEFAULT_SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"
 QUICK_SIZES = "64 KiB,1 MiB"
-_RANKS = 2  # on this machine
-_MOST_RANKS = 8  # of a cluster, if nothing is said
+_DEFAULT_LOCAL_RANKS = 2
+_MAX_DEFAULT_RANKS = 8  # for an emulated or simulated cluster
 _TABLE_BATCH = 32
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asked:
-    """What was asked for on the command line."""
+class CalibrateOptions:
+    """The command-line options of `geartrain calibrate`."""
 
     ranks: int | None
     engine: str
     cluster: str | None
     sizes: str | None
     out: Path | None
-    force: bool
+    overwrite: bool
     quick: bool
 
 
-def calibrate(asked: Asked, as_json: bool) -> int:
-    """Measure, tell, and write; the exit code."""
-    given = _check(asked)
-    sizes = _sizes(asked)
+def calibrate(options: CalibrateOptions, as_json: bool) -> int:
+    """Measure the cluster, write and print the results, and return the exit code."""
+    cluster = _validate_options(options)
+    sizes = _message_sizes(options)
+    from geartrain.analysis.calibration.budget import DEFAULT_BUDGET, EXACT_BUDGET, QUICK_BUDGET
     from geartrain.analysis.calibration.calibrate import calibrate as run_calibration
-    from geartrain.analysis.calibration.effort import EXACT, QUICK, USUAL
-    from geartrain.analysis.calibration.site import Interrupted
+    from geartrain.analysis.calibration.runners import Interrupted
 
-    with _site(asked, given) as (site, remarks):
-        effort: Effort = EXACT if site.exact else QUICK if asked.quick else USUAL
-        with_table = asked.out is not None and not site.exact
-        with _stages(site.leads, 1 + 3 * (site.num_ranks > 1) + with_table) as stage:
+    with _open_site(options, cluster) as (site, remarks):
+        effort: MeasurementBudget = EXACT_BUDGET if site.exact else QUICK_BUDGET if options.quick else DEFAULT_BUDGET
+        with_table = options.out is not None and not site.exact
+        with _stage_progress(site.is_main_process, 1 + 3 * (site.num_ranks > 1) + with_table) as stage:
             try:
-                found = run_calibration(
-                    site, sizes=sizes, effort=effort, name=_name(asked.out), given=given, stage=stage
+                calibration = run_calibration(
+                    site,
+                    sizes=sizes,
+                    effort=effort,
+                    name=_cluster_name(options.out),
+                    nominal_cluster=cluster,
+                    stage=stage,
                 )
-                table = _compute_table(asked, site, found, stage)
+                table = _compute_table(options, site, calibration, stage)
             except (Interrupted, KeyboardInterrupt):
-                tell("interrupted: nothing written")
+                print_notes("interrupted: nothing written")
                 return 130
-        complete = True
-        if site.leads:
-            # First: whoever reads the tables may leave in between.
-            complete = kept(lambda: _write(asked, found.cluster, table))
-            _tell(found, as_json)
-            tell(*found.notes, *remarks(), *(_written(asked, table) if complete else ()))
-    return 0 if complete else 1
+        write_ok = True
+        if site.is_main_process:
+            # Write the files first, because printing fails if the reader closes the pipe.
+            write_ok = try_write(lambda: _write_outputs(options, calibration.cluster, table))
+            _print_calibration(calibration, as_json)
+            print_notes(*calibration.notes, *remarks(), *(_describe_outputs(options, table) if write_ok else ()))
+    return 0 if write_ok else 1
 
 
-# --- what was asked for -------------------------------------------------------------------------------------------
+# --- options ---
 
 
-def _check(asked: Asked) -> Cluster | None:
-    """The cluster that was given; ConfigurationError when the request is invalid."""
-    if asked.engine not in ENGINES:
-        raise UnknownName("engine", asked.engine, ENGINES)
-    if asked.ranks is not None and asked.ranks < 1:
-        raise ConfigurationError(f"--ranks {asked.ranks}: give at least 1; at least 2 to measure what joins them")
-    if asked.out is not None:
-        _check_out(asked.out, asked.force)
-    if asked.engine == "real":
-        if asked.cluster is not None:
+def _validate_options(options: CalibrateOptions) -> Cluster | None:
+    """Validate the options and return the cluster named by `--cluster`, if any."""
+    if options.engine not in ENGINES:
+        raise UnknownNameError("engine", options.engine, ENGINES)
+    if options.ranks is not None and options.ranks < 1:
+        raise ConfigurationError(f"--ranks {options.ranks}: give at least 1; at least 2 to measure what joins them")
+    if options.out is not None:
+        _check_out(options.out, options.overwrite)
+    if options.engine == "real":
+        if options.cluster is not None:
             raise ConfigurationError(
-                f"--cluster {asked.cluster}: the real engine measures this machine, or the one that torchrun made of "
+                f"--cluster {options.cluster}: the real engine measures this machine, or the one that torchrun made of "
                 "several; leave --cluster out, or give --engine emulated or simulated"
             )
         return None
-    if asked.cluster is None:
-        raise ConfigurationError(f"--engine {asked.engine} needs the cluster to build: give --cluster NAME or FILE")
-    return load_cluster(asked.cluster)
+    if options.cluster is None:
+        raise ConfigurationError(f"--engine {options.engine} needs the cluster to build: give --cluster NAME or FILE")
+    return load_cluster(options.cluster)
 
 
-def _check_out(out: Path, force: bool) -> None:
+def _check_out(out: Path, overwrite: bool) -> None:
     if out.suffix != ".toml":
         raise ConfigurationError(f"--out {out}: a cluster file's name ends in .toml")
-    check_file(out)
-    there = [path for path in (out, _table_path(out)) if path.exists()]
-    if there and not force:
+    check_writable(out)
+    existing = [path for path in (out, _table_path(out)) if path.exists()]
+    if existing and not overwrite:
         raise ConfigurationError(
-            f"{' and '.join(map(str, there))} exist(s) already; give --overwrite to overwrite, or another name"
+            f"{' and '.join(map(str, existing))} exist(s) already; give --overwrite to overwrite, or another name"
         )
 
 
-def _sizes(asked: Asked) -> list[int]:
-    text = asked.sizes if asked.sizes is not None else QUICK_SIZES if asked.quick else SIZES
+def _message_sizes(options: CalibrateOptions) -> list[int]:
+    text = options.sizes if options.sizes is not None else QUICK_SIZES if options.quick else DEFAULT_SIZES
     sizes = [parse_size(item) for item in text.split(",")]
     if min(sizes) < 1:
         raise UnitError(f"--sizes {text}: a collective of no bytes has no bandwidth; give sizes above zero")
     return sorted(set(sizes))
 
 
-def _name(out: Path | None) -> str:
-    """Of the cluster: that of its file, in the letters that a name may have."""
+def _cluster_name(out: Path | None) -> str:
+    """Derive a valid cluster name from the output file name."""
     name = re.sub(r"[^A-Za-z0-9_.-]", "-", out.stem if out else "").lstrip("_.-")
     return name or "measured"
 
@@ -126,61 +131,63 @@ def _table_path(out: Path) -> Path:
     return out.with_suffix(".compute.json")
 
 
-# --- where it is measured -----------------------------------------------------------------------------------------
+# --- measurement ---
 
 
 @contextmanager
-def _site(asked: Asked, given: Cluster | None) -> Iterator[tuple[Site, Callable[[], list[str]]]]:
-    """The site, and what there is to say of how it was made."""
-    from geartrain.analysis.calibration.site import EngineSite, WorldSite
-    from geartrain.engines.launch.environment import launched
+def _open_site(
+    options: CalibrateOptions, cluster: Cluster | None
+) -> Iterator[tuple[BenchmarkRunner, Callable[[], list[str]]]]:
+    """Yield the environment to measure in, and a function that returns notes about it."""
+    from geartrain.analysis.calibration.runners import EngineBenchmarkRunner, LauncherBenchmarkRunner
+    from geartrain.engines.launch.environment import detect_launcher
     from geartrain.engines.real.script_context import script_context
 
-    others = launched() is not None
-    if others and asked.engine != "real":
+    has_launcher = detect_launcher() is not None
+    if has_launcher and options.engine != "real":
         raise ConfigurationError(
-            f"--engine {asked.engine} starts its ranks by itself; call it once, without a launcher"
+            f"--engine {options.engine} starts its ranks by itself; call it once, without a launcher"
         )
-    if asked.engine == "real":
-        if others:
-            yield WorldSite(_launched(asked, script_context())), list
+    if options.engine == "real":
+        if has_launcher:
+            yield LauncherBenchmarkRunner(_check_launcher_ranks(options, script_context())), list
             return
         from geartrain.engines.real.engine import RealEngine
         from geartrain.perf.cluster import local_cluster
 
-        yield EngineSite(RealEngine(), local_cluster(), asked.ranks or _RANKS), list
+        yield EngineBenchmarkRunner(RealEngine(), local_cluster(), options.ranks or _DEFAULT_LOCAL_RANKS), list
         return
-    assert given is not None, "checked before"
-    ranks = asked.ranks or _num_ranks(given)
-    Placement(given, ranks)  # refuses more ranks than devices before anything is built
-    if asked.engine == "simulated":
+    assert cluster is not None, "checked before"
+    ranks = options.ranks or _default_num_ranks(cluster)
+    Placement(cluster, ranks)  # fail early if there are more ranks than devices
+    if options.engine == "simulated":
         from geartrain.engines.simulated.engine import SimulatedEngine
         from geartrain.perf.compute.compute import Roofline
 
-        yield EngineSite(SimulatedEngine(Roofline()), given, ranks), list
+        yield EngineBenchmarkRunner(SimulatedEngine(Roofline()), cluster, ranks), list
         return
-    from geartrain.api.engines import told as told_of
+    from geartrain.api.engine_factories import describe_emulation as told_of
     from geartrain.engines.emulated.engine import EmulatedEngine
 
     engine = EmulatedEngine()
-    site = EngineSite(engine, given, ranks)
+    site = EngineBenchmarkRunner(engine, cluster, ranks)
     try:
         yield site, lambda: told_of(site.records[-1].emulation)
     finally:
         engine.close()
 
 
-def _launched(asked: Asked, ctx: Any) -> Any:
-    if asked.ranks not in (None, ctx.num_workers):
+def _check_launcher_ranks(options: CalibrateOptions, ctx: Any) -> Any:
+    if options.ranks not in (None, ctx.num_workers):
         raise ConfigurationError(
-            f"--ranks {asked.ranks}, but the launcher started {ctx.num_workers} process(es); leave --ranks out"
+            f"--ranks {options.ranks}, but the launcher started {ctx.num_workers} process(es); leave --ranks out"
         )
     return ctx
 
 
-def _num_ranks(cluster: Cluster) -> int:
-    """All devices of a small cluster."""
-    for ranks in range(_MOST_RANKS, 1, -1):
+def _default_num_ranks(cluster: Cluster) -> int:
+    """Return the number of devices in the cluster, capped at `_MAX_DEFAULT_RANKS`."""
+    for ranks in range(_MAX_DEFAULT_RANKS, 1, -1):
         try:
             Placement(cluster, ranks)
         except PlacementError:
@@ -190,57 +197,60 @@ def _num_ranks(cluster: Cluster) -> int:
 
 
 def _compute_table(
-    asked: Asked, site: Site, found: Calibration, stage: Callable[[str], AbstractContextManager[object]]
+    options: CalibrateOptions,
+    site: BenchmarkRunner,
+    calibration: Calibration,
+    stage: Callable[[str], AbstractContextManager[object]],
 ) -> Any:
-    """Times of operations on this host's CPU, where that is what computes and a file is written; else None."""
-    device = found.cluster.nodes[0].device
-    if site.exact or not site.leads or asked.out is None or device.name != "cpu":
+    """Measure op timings on this host. Returns None unless the device is a CPU and a file will be written."""
+    device = calibration.cluster.nodes[0].device
+    if site.exact or not site.is_main_process or options.out is None or device.name != "cpu":
         return None
     from geartrain.analysis.calibration.op_timing import measure_table
     from geartrain.models.tasks import TASKS
 
     with stage("times of operations, on one core"):
-        return measure_table(TASKS["digits"](), [_TABLE_BATCH], repeats=5 if asked.quick else 20)
+        return measure_table(TASKS["digits"](), [_TABLE_BATCH], repeats=5 if options.quick else 20)
 
 
 @contextmanager
-def _stages(leads: bool, total: int) -> Iterator[Callable[[str], AbstractContextManager[object]]]:
-    """Tells what is being done, on the process that leads."""
-    if not leads:
+def _stage_progress(is_leader: bool, total: int) -> Iterator[Callable[[str], AbstractContextManager[object]]]:
+    """Yield a context manager factory that reports each stage's progress, on the leader process only."""
+    if not is_leader:
 
         @contextmanager
-        def silent(what: str) -> Iterator[None]:
+        def silent(label: str) -> Iterator[None]:
             yield
 
         yield silent
         return
-    with told(total) as bar:
+    with stderr_progress(total) as bar:
 
         @contextmanager
-        def stage(what: str) -> Iterator[None]:
-            bar.start(what)
+        def stage(label: str) -> Iterator[None]:
+            bar.start(label)
             yield
-            bar.done(what)
+            bar.done(label)
 
         yield stage
 
 
-# --- what came of it ----------------------------------------------------------------------------------------------
+# --- output ---
 
 
-def _tell(found: Calibration, as_json: bool) -> None:
+def _print_calibration(calibration: Calibration, as_json: bool) -> None:
     if as_json:
-        print_json(_plain(found))
+        print_json(_to_json(calibration))
         return
-    console = results()
-    for line in _device_lines(found.cluster):
+    console = stdout_console()
+    for line in _device_lines(calibration.cluster):
         console.print(line, markup=False, soft_wrap=True)
-    measured = found.cluster.measured
+    measured = calibration.cluster.measured
     if measured is not None and measured.pairs:
-        print_whole(console, _pairs_table(found.cluster))
-    if found.predictions:
-        print_whole(console, _collectives_table(found))
-        console.print(_verdict(found), markup=False, soft_wrap=True)
+        print_full_width(console, _pairs_table(calibration.cluster))
+    if calibration.predictions:
+        print_full_width(console, _collectives_table(calibration))
+        console.print(_summarize_fit(calibration), markup=False, soft_wrap=True)
 
 
 def _device_lines(cluster: Cluster) -> Iterator[str]:
@@ -249,79 +259,81 @@ def _device_lines(cluster: Cluster) -> Iterator[str]:
         flops = ", ".join(f"{name} {format_flops(rate)}" for name, rate in device.flops.items())
         yield (
             f"{group.name} ({group.count}): {device.name}, {flops}; "
-            f"memory {format_rate(device.memory_bandwidth, 'B')}; "
+            f"memory {format_bandwidth(device.memory_bandwidth, 'B')}; "
             f"launch {format_time(device.launch_overhead)}"
         )
     measured = cluster.measured
     if measured is not None and measured.reduction_bandwidth is not None:
-        yield f"reduction: {format_rate(measured.reduction_bandwidth, 'B')} when adding two tensors"
+        yield f"reduction: {format_bandwidth(measured.reduction_bandwidth, 'B')} when adding two tensors"
     if measured is not None and measured.tiny_all_reduce is not None:
         yield f"all-reduce of 4 bytes: {format_time(measured.tiny_all_reduce)}"
 
 
 def _pairs_table(cluster: Cluster) -> TextTable:
-    """Latency and rate of the pairs, beside what the file says of them."""
+    """Return a table of measured and fitted latency and bandwidth for each pair of ranks."""
     assert cluster.measured is not None
-    table = _table("from", "to", "latency", "in the file", "bandwidth", "in the file")
-    place = Placement(cluster, cluster.measured.ranks)
+    table = _make_table("from", "to", "latency", "in the file", "bandwidth", "in the file")
+    placement = Placement(cluster, cluster.measured.ranks)
     for pair in cluster.measured.pairs:
-        route = place.route(pair.source, pair.target)
+        route = placement.route(pair.source, pair.target)
         table.add_row(
             str(pair.source),
             str(pair.target),
-            time_text(pair.latency),
-            time_text(route.latency),
-            format_rate(pair.bandwidth),
-            format_rate(place.rate(pair.source, pair.target)),
+            format_table_time(pair.latency),
+            format_table_time(route.latency),
+            format_bandwidth(pair.bandwidth),
+            format_bandwidth(placement.bandwidth(pair.source, pair.target)),
         )
     return table
 
 
-def _collectives_table(found: Calibration) -> TextTable:
-    assert found.cluster.measured is not None
-    ranks = found.cluster.measured.ranks
-    table = _table(
+def _collectives_table(calibration: Calibration) -> TextTable:
+    assert calibration.cluster.measured is not None
+    ranks = calibration.cluster.measured.ranks
+    table = _make_table(
         "collective", "size", "median", "fastest", "size / time", "bus bandwidth", "simulated", "error", "to fastest"
     )
-    last = ""
-    for one in found.predictions:
-        measured = one.measured
-        if last and measured.kind != last:
+    previous_kind = ""
+    for prediction in calibration.predictions:
+        measured = prediction.measured
+        if previous_kind and measured.kind != previous_kind:
             table.add_section()
-        last = measured.kind
+        previous_kind = measured.kind
         table.add_row(
             measured.kind,
             format_size(measured.size, binary=True),
-            time_text(measured.time),
-            time_text(measured.min_time),
-            format_rate(measured.algorithm_bandwidth()),
-            format_rate(measured.bus_bandwidth(ranks)),
-            time_text(one.simulated),
-            _error(one.error),
-            _error(one.error_of_least),
+            format_table_time(measured.time),
+            format_table_time(measured.min_time),
+            format_bandwidth(measured.algorithm_bandwidth()),
+            format_bandwidth(measured.bus_bandwidth(ranks)),
+            format_table_time(prediction.simulated),
+            _format_relative_error(prediction.error),
+            _format_relative_error(prediction.error_vs_min),
         )
     return table
 
 
-def _verdict(found: Calibration) -> str:
-    """What the fit is worth."""
-    worst = max(found.predictions, key=lambda one: abs(one.error))
-    usual, of_least = (
+def _summarize_fit(calibration: Calibration) -> str:
+    """Return a sentence with the median and largest error of simulations with the fitted cluster."""
+    worst = max(calibration.predictions, key=lambda prediction: abs(prediction.error))
+    median_error, median_error_of_min = (
         statistics.median(abs(error) for error in errors)
-        for errors in zip(*((one.error, one.error_of_least) for one in found.predictions), strict=True)
+        for errors in zip(
+            *((prediction.error, prediction.error_vs_min) for prediction in calibration.predictions), strict=True
+        )
     )
     return (
-        f"simulations with the new cluster file: median error {usual:.0%} ({of_least:.0%} compared with the fastest "
-        f"repeat); largest: {_error(worst.error)}, {worst.measured.kind} of "
+        f"simulations with the new cluster file: median error {median_error:.0%} ({median_error_of_min:.0%} compared with the fastest "
+        f"repeat); largest: {_format_relative_error(worst.error)}, {worst.measured.kind} of "
         f"{format_size(worst.measured.size, binary=True)}"
     )
 
 
-def _error(value: float) -> str:
+def _format_relative_error(value: float) -> str:
     return f"{value:+.0%}" if abs(value) >= 0.005 else "0%"
 
 
-def _table(*columns: str) -> TextTable:
+def _make_table(*columns: str) -> TextTable:
     from rich import box
     from rich.table import Table as TextTable
 
@@ -331,45 +343,45 @@ def _table(*columns: str) -> TextTable:
     return table
 
 
-def _plain(found: Calibration) -> dict[str, Any]:
-    """SI units."""
-    cluster = found.cluster
+def _to_json(calibration: Calibration) -> dict[str, Any]:
+    """Return the calibration as JSON-serializable data in SI units."""
+    cluster = calibration.cluster
     measured = cluster.measured
     ranks = measured.ranks if measured else 1
     return {
         "cluster": cluster.model_dump(exclude_none=True),
         "collectives": [
             {
-                **one.measured.model_dump(),
-                "algorithm_bandwidth": one.measured.algorithm_bandwidth(),
-                "bus_bandwidth": one.measured.bus_bandwidth(ranks),
-                "simulated": one.simulated,
-                "error": one.error,
-                "error_of_min": one.error_of_least,
+                **prediction.measured.model_dump(),
+                "algorithm_bandwidth": prediction.measured.algorithm_bandwidth(),
+                "bus_bandwidth": prediction.measured.bus_bandwidth(ranks),
+                "simulated": prediction.simulated,
+                "error": prediction.error,
+                "error_of_min": prediction.error_vs_min,
             }
-            for one in found.predictions
+            for prediction in calibration.predictions
         ],
-        "notes": list(found.notes),
+        "notes": list(calibration.notes),
     }
 
 
-def _write(asked: Asked, cluster: Cluster, table: Any) -> None:
-    """Write what was asked for."""
-    if asked.out is None:
+def _write_outputs(options: CalibrateOptions, cluster: Cluster, table: Any) -> None:
+    """Write the cluster file and op timing table if `--out` was given."""
+    if options.out is None:
         return
-    contents = {asked.out: _commented(cluster).encode()}
+    contents = {options.out: _cluster_toml(cluster).encode()}
     if table is not None:
-        contents[_table_path(asked.out)] = table.text().encode()
-    write_together(contents)
+        contents[_table_path(options.out)] = table.text().encode()
+    write_files_atomically(contents)
 
 
-def _written(asked: Asked, table: Any) -> list[str]:
-    """What there is to say of the files."""
-    if asked.out is None:
+def _describe_outputs(options: CalibrateOptions, table: Any) -> list[str]:
+    """Return messages that list the files written."""
+    if options.out is None:
         return ["no file written; use --out FILE.toml to write one"]
-    lines, path = [f"cluster: {asked.out}"], _table_path(asked.out)
+    lines, path = [f"cluster: {options.out}"], _table_path(options.out)
     return lines if table is None else [*lines, f"times of operations: {path} (--compute table:{path})"]
 
 
-def _commented(cluster: Cluster) -> str:
+def _cluster_toml(cluster: Cluster) -> str:
     return f"# Written by `geartrain calibrate`; `geartrain clusters FILE` shows it.\n{dump_cluster(cluster)}"

@@ -1,4 +1,4 @@
-"""The flags of `geartrain calibrate`; what it does stands in `geartrain.cli.commands.calibrate`."""
+"""The flags of `geartrain calibrate`, which is implemented in `geartrain.cli.commands.calibrate`."""
 
 from __future__ import annotations
 
@@ -85,11 +85,13 @@ def calibrate(
 ) -> None:
     """Measure your cluster's network and devices, and write a cluster file.
 
-    Beside each collective stands what the simulated engine makes of the file, so that you see what the fit is worth.
+    Each measured collective is shown next to its simulated time, so you can judge the quality of the fit.
     """
-    if any(one is not None for one in (profile, trace, device, task, batch)):
-        given = {"--ranks": ranks, "--cluster": cluster, "--sizes": sizes, "--out": out}
-        others = [name for name, value in given.items() if value is not None] + ["--engine"] * (engine != "real")
+    if any(flag is not None for flag in (profile, trace, device, task, batch)):
+        network_flags = {"--ranks": ranks, "--cluster": cluster, "--sizes": sizes, "--out": out}
+        conflicting_flags = [name for name, value in network_flags.items() if value is not None] + ["--engine"] * (
+            engine != "real"
+        )
         if profile is None:
             from geartrain.common.errors import ConfigurationError
 
@@ -98,19 +100,21 @@ def calibrate(
             )
         from geartrain.cli.commands import profile as profiling
 
-        wanted = profiling.Asked(
+        profile_options = profiling.ProfileOptions(
             out=profile,
             trace=trace,
             device=device,
             task=task,
             batch=batch,
-            others=tuple(others),
-            force=overwrite,
+            conflicting_flags=tuple(conflicting_flags),
+            overwrite=overwrite,
             quick=quick,
         )
-        raise typer.Exit(profiling.make_profile(wanted, as_json))
-    from geartrain.cli.commands.calibrate import Asked
+        raise typer.Exit(profiling.make_profile(profile_options, as_json))
+    from geartrain.cli.commands.calibrate import CalibrateOptions
     from geartrain.cli.commands.calibrate import calibrate as run_calibration
 
-    asked = Asked(ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, force=overwrite, quick=quick)
-    raise typer.Exit(run_calibration(asked, as_json))
+    options = CalibrateOptions(
+        ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, overwrite=overwrite, quick=quick
+    )
+    raise typer.Exit(run_calibration(options, as_json))

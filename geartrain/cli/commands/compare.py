@@ -1,4 +1,4 @@
-"""`geartrain compare`: from texts to a grid, run it, print it."""
+"""Implements `geartrain compare`: builds a grid from the flags, runs it and prints the results."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Any
 from geartrain.analysis.compare.folder import read_grid
 from geartrain.analysis.compare.grid import Grid
 from geartrain.analysis.compare.runner import Comparison, num_runs
-from geartrain.analysis.compare.table import failures, losses, print_comparison, remarks
+from geartrain.analysis.compare.table import collect_notes, failure_messages, lost_worker_messages, print_comparison
 from geartrain.analysis.compare.verdict import verdict
 from geartrain.analysis.report.page import write_report
-from geartrain.api.compare import run
-from geartrain.api.grid import Course, grid_of
-from geartrain.api.run import SAMPLES_PER_WORKER, Run, runs
-from geartrain.cli.launch import led
-from geartrain.cli.numbers import numbers
-from geartrain.cli.output import kept, print_json, results, tell, told
+from geartrain.api.compare import run_grid_and_clean_up
+from geartrain.api.grid import GridOptions, build_grid
+from geartrain.api.run import DEFAULT_BATCH_PER_WORKER, Run, expand_runs
+from geartrain.cli.launch import run_on_leader
+from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.cli.worker_counts import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asked:
-    """What stood on the command line."""
+class CompareOptions:
+    """The command-line options of `geartrain compare`."""
 
     task: str | None
     workload: str | None
@@ -49,110 +49,110 @@ class Asked:
     resized_from: str | None = None
     batch_split: str | None = None
 
-    def kept(self) -> dict[str, Any]:
-        """What decides how a grid goes, and is kept with it; not where it is, nor how it is done."""
-        how = ("out", "resume", "jobs", "timeout", "max_restarts")
-        return {name: value for name, value in asdict(self).items() if name not in how}
+    def persistent_options(self) -> dict[str, Any]:
+        """Return the options that affect the results, which are saved with the grid for `--resume`."""
+        transient = ("out", "resume", "jobs", "timeout", "max_restarts")
+        return {name: value for name, value in asdict(self).items() if name not in transient}
 
 
-def compare(asked: Asked, as_json: bool, given: Collection[str] = ()) -> int:
-    """Run the grid and print it; the exit code. Under a launcher the first process does, on the machines of all.
+def compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str] = ()) -> int:
+    """Run and print the comparison, and return the exit code. Under a launcher, rank 0 drives all nodes.
 
     Args:
-        given: names of what stood on the command line, the rest being defaults.
+        explicit_flags: Names of the options given on the command line rather than defaulted.
     """
-    return led(lambda: _compare(asked, as_json, given))
+    return run_on_leader(lambda: _compare(options, as_json, explicit_flags))
 
 
-def _compare(asked: Asked, as_json: bool, given: Collection[str]) -> int:
-    grid = build(again(asked, given) if asked.resume else asked)
+def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str]) -> int:
+    grid = grid_from_options(restore_options(options, explicit_flags) if options.resume else options)
     grid.check()
-    with told(num_runs(grid)) as progress:
-        comparison = run(grid, progress)
-    tell(*comparison.notes, *remarks(comparison))
+    with stderr_progress(num_runs(grid)) as progress:
+        comparison = run_grid_and_clean_up(grid, progress)
+    print_notes(*comparison.notes, *collect_notes(comparison))
     if as_json:
         print_json([result.as_json() for result in comparison.results])
-        tell(*failures(comparison), *losses(comparison))
+        print_notes(*failure_messages(comparison), *lost_worker_messages(comparison))
     else:
-        print_comparison(results(), comparison)
+        print_comparison(stdout_console(), comparison)
         if len(comparison.grid.cells) > 1:
-            results().print(verdict(comparison.results), markup=False, soft_wrap=True)
-    complete = kept(lambda: write_page(grid, comparison)) and not comparison.unwritten
+            stdout_console().print(verdict(comparison.results), markup=False, soft_wrap=True)
+    write_ok = try_write(lambda: write_html_report(grid, comparison)) and not comparison.write_errors
     if comparison.interrupted:
         return 130
-    return 0 if complete and not comparison.failed else 1
+    return 0 if write_ok and not comparison.failed else 1
 
 
-def write_page(grid: Grid, comparison: Comparison) -> None:
-    """The report of a grid that writes files, beside them."""
+def write_html_report(grid: Grid, comparison: Comparison) -> None:
+    """Write the HTML report into the grid's output folder, if it has one."""
     if grid.out is not None and any(result.out for result in comparison.results):
-        tell(f"report: {write_report(grid.out)}")
+        print_notes(f"report: {write_report(grid.out)}")
 
 
-def again(asked: Asked, given: Collection[str]) -> Asked:
-    """What was asked for when the grid that shall go on was begun; another option now is refused.
+def restore_options(options: CompareOptions, explicit_flags: Collection[str]) -> CompareOptions:
+    """Return the saved options of the grid to resume. Raises `ConfigurationError` if a flag conflicts.
 
-    Its runs may go on with another number of workers, and then keep their global batch.
+    The number of workers may change, in which case the global batch size is kept.
     """
-    assert asked.resume is not None, "there is a folder to continue with"
-    grid = read_grid(asked.resume)
-    before = grid["asked"]
-    if not before:
+    assert options.resume is not None, "there is a folder to continue with"
+    grid = read_grid(options.resume)
+    saved = grid["asked"]
+    if not saved:
         raise ConfigurationError(
-            f"the grid in {str(asked.resume)!r} was begun in Python: "
+            f"the grid in {str(options.resume)!r} was begun in Python: "
             f"continue with the same call of geartrain.compare and "
             "resume=True"
         )
-    now = asked.kept()
-    if "ranks" in given and asked.ranks != before["ranks"]:
-        batch = before["batch"] or SAMPLES_PER_WORKER * max(numbers(before["ranks"]))
-        before = {**before, "ranks": asked.ranks, "batch": batch, "resized_from": before["ranks"]}
-    different = [
-        f"--{name.replace('_', '-')} {now[name]}, there {'nothing' if before.get(name) is None else before[name]}"
-        for name in now
-        if name in given and now[name] != before.get(name)
+    current = options.persistent_options()
+    if "ranks" in explicit_flags and options.ranks != saved["ranks"]:
+        batch = saved["batch"] or DEFAULT_BATCH_PER_WORKER * max(parse_worker_counts(saved["ranks"]))
+        saved = {**saved, "ranks": options.ranks, "batch": batch, "resized_from": saved["ranks"]}
+    conflicts = [
+        f"--{name.replace('_', '-')} {current[name]}, there {'nothing' if saved.get(name) is None else saved[name]}"
+        for name in current
+        if name in explicit_flags and current[name] != saved.get(name)
     ]
-    if asked.out is not None and asked.out.resolve() != asked.resume.resolve():
-        different.append(f"--out {asked.out}, there {asked.resume}")
-    if different:
+    if options.out is not None and options.out.resolve() != options.resume.resolve():
+        conflicts.append(f"--out {options.out}, there {options.resume}")
+    if conflicts:
         raise ConfigurationError(
-            f"the grid in {str(asked.resume)!r} was started with other options: {'; '.join(different)}\n"
-            f"  continue with --resume {asked.resume} alone, or start a new one in another folder"
+            f"the grid in {str(options.resume)!r} was started with other options: {'; '.join(conflicts)}\n"
+            f"  continue with --resume {options.resume} alone, or start a new one in another folder"
         )
-    there = {name: before.get(name, value) for name, value in now.items()}
-    return replace(asked, **there, out=asked.resume)
+    restored = {name: saved.get(name, value) for name, value in current.items()}
+    return replace(options, **restored, out=options.resume)
 
 
-def build(asked: Asked) -> Grid:
-    """The grid that was asked for; ConfigurationError when it cannot be."""
-    course = Course(
-        steps=asked.steps,
-        seed=asked.seed,
-        target_loss=asked.target_loss,
-        target_metric=asked.target_metric,
-        evaluate_every=asked.evaluate_every,
-        charge_evaluation=asked.charge_evaluation,
-        checkpoint_every=asked.checkpoint_every,
-        out=asked.out,
-        resume=asked.resume is not None,
-        jobs=asked.jobs,
-        patience=asked.timeout,
-        max_restarts=asked.max_restarts,
-        resized_from=numbers(asked.resized_from) if asked.resized_from else (),
-        asked=asked.kept(),
+def grid_from_options(options: CompareOptions) -> Grid:
+    """Build the grid that the options describe. Raises `ConfigurationError` if they are invalid."""
+    grid_options = GridOptions(
+        steps=options.steps,
+        seed=options.seed,
+        target_loss=options.target_loss,
+        target_metric=options.target_metric,
+        evaluate_every=options.evaluate_every,
+        charge_evaluation=options.charge_evaluation,
+        checkpoint_every=options.checkpoint_every,
+        out=options.out,
+        resume=options.resume is not None,
+        jobs=options.jobs,
+        timeout=options.timeout,
+        max_restarts=options.max_restarts,
+        resized_from=parse_worker_counts(options.resized_from) if options.resized_from else (),
+        cli_options=options.persistent_options(),
     )
-    return grid_of(lambda: _runs(asked), course)
+    return build_grid(lambda: _runs_from_options(options), grid_options)
 
 
-def _runs(asked: Asked) -> list[Run]:
-    return runs(
-        task=asked.task,
-        workload=asked.workload,
-        strategies=asked.strategies,
-        cluster=asked.cluster,
-        workers=numbers(asked.ranks),
-        batch=asked.batch,
-        engine=asked.engine,
-        compute=asked.compute,
-        shares=asked.batch_split,
+def _runs_from_options(options: CompareOptions) -> list[Run]:
+    return expand_runs(
+        task=options.task,
+        workload=options.workload,
+        strategies=options.strategies,
+        cluster=options.cluster,
+        workers=parse_worker_counts(options.ranks),
+        batch=options.batch,
+        engine=options.engine,
+        compute=options.compute,
+        batch_split=options.batch_split,
     )

@@ -1,14 +1,14 @@
-"""`geartrain emulate`: a script on an emulated cluster, and the end of what stale runs left."""
+"""Implements `geartrain emulate`: runs a script on an emulated cluster and cleans up after crashed runs."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.api.engines import told
+from geartrain.api.engine_factories import describe_emulation
 from geartrain.api.script_run import check_script
-from geartrain.cli.commands.scripts import run_and_tell
-from geartrain.cli.output import tell
+from geartrain.cli.commands.scripts import run_and_report
+from geartrain.cli.output import print_notes
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.log import RunRecord
 
@@ -22,43 +22,43 @@ def emulate(
     compute: str | None,
     torchrun: bool,
     clean: bool,
-    patience: str | None,
+    timeout: str | None,
     trace: Path | None,
     as_json: bool,
 ) -> int:
-    """Run a script on namespaces and shaped wires of this machine and tell what it came to; the exit code."""
+    """Run a script in network namespaces with throttled links, print a summary, and return the exit code."""
     if clean:
-        _clean()
+        _remove_stale_runs()
         if script is None:
             return 0
     if script is None:
         raise ConfigurationError("give a SCRIPT to run, or --clean to remove what crashed runs have left")
     check_script(script, ranks, trace=trace)
     from geartrain.engines.emulated.engine import emulate_script
-    from geartrain.engines.emulated.spawn import Start
-    from geartrain.engines.launch.local import parse_patience
+    from geartrain.engines.emulated.spawn import StartMethod
+    from geartrain.engines.launch.local import parse_timeout
     from geartrain.perf.cluster import load_cluster
     from geartrain.perf.compute.compute import parse_compute
 
-    seconds = parse_patience(patience)
-    start: Start = "torchrun" if torchrun else "fork"
-    machines, model = load_cluster(cluster), parse_compute(compute) if compute else None
+    seconds = parse_timeout(timeout)
+    start: StartMethod = "torchrun" if torchrun else "fork"
+    resolved_cluster, compute_model = load_cluster(cluster), parse_compute(compute) if compute else None
 
     def run() -> RunRecord:
         record = emulate_script(
-            script, args, cluster=machines, ranks=ranks, compute=model, patience=seconds, start=start
+            script, args, cluster=resolved_cluster, ranks=ranks, compute=compute_model, timeout=seconds, start=start
         )
-        tell(*told(record.emulation))
+        print_notes(*describe_emulation(record.emulation))
         return record
 
-    return run_and_tell(run, trace, as_json)
+    return run_and_report(run, trace, as_json)
 
 
-def _clean() -> None:
+def _remove_stale_runs() -> None:
     from geartrain.engines.launch.cleanup import remove_stale
 
     removed = remove_stale()
-    for one in removed:
-        tell(f"removed run {one.run}: {one.processes} process(es) ended, and their networks removed")
+    for stale_run in removed:
+        print_notes(f"removed run {stale_run.run}: {stale_run.processes} process(es) ended, and their networks removed")
     if not removed:
-        tell("nothing to remove: no crashed run of this user")
+        print_notes("nothing to remove: no crashed run of this user")

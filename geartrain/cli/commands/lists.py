@@ -1,4 +1,4 @@
-"""`geartrain strategies|clusters|tasks|workloads`: what there is, one line each."""
+"""Implements the listings of `geartrain strategies`, `clusters`, `tasks` and `workloads`."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from geartrain.cli.output import print_json, results
+from geartrain.cli.output import print_json, stdout_console
 
 Row = dict[str, str]
 
 
-def strategies() -> list[Row]:
-    """All strategies, with what they do to learning and when a worker is lost."""
+def strategy_rows() -> list[Row]:
+    """Return one row per strategy, with its effect on training and its behavior when a worker is lost."""
     from geartrain.cli.commands.show_strategy import ON_LOST_WORKER
-    from geartrain.strategies import PREDICTED, TABLE
+    from geartrain.strategies import PREDICTION_ONLY, STRATEGY_REGISTRY
 
     return [
         {
@@ -22,12 +22,12 @@ def strategies() -> list[Row]:
             "effect": entry.kind.effect,
             "lost worker": ON_LOST_WORKER[entry.kind.on_lost_worker],
         }
-        for name, entry in sorted({**TABLE, **PREDICTED}.items())
+        for name, entry in sorted({**STRATEGY_REGISTRY, **PREDICTION_ONLY}.items())
     ]
 
 
-def clusters() -> list[Row]:
-    """All presets, and after them the devices that cluster files can name."""
+def cluster_rows() -> list[Row]:
+    """Return one row per cluster preset, followed by one per device preset."""
     from geartrain.perf.cluster import list_devices, list_presets
 
     return [
@@ -36,45 +36,45 @@ def clusters() -> list[Row]:
     ]
 
 
-def tasks() -> list[Row]:
-    """All tasks with real data."""
+def task_rows() -> list[Row]:
+    """Return one row per registered task."""
     from geartrain.models.tasks import TASKS
 
-    return [_row(name, first_line(kind), kind.source) for name, kind in sorted(TASKS.items())]
+    return [_row(name, docstring_summary(task_cls), task_cls.source) for name, task_cls in sorted(TASKS.items())]
 
 
-def workloads() -> list[Row]:
-    """All shapes of models, and the configurations that are known by name; none is traced for it."""
-    from geartrain.models import HF, PRESETS
-    from geartrain.models.hf_known import KNOWN
+def workload_rows() -> list[Row]:
+    """Return one row per workload preset and known Hugging Face model, without tracing any."""
+    from geartrain.models import HF_PREFIX, PRESETS
+    from geartrain.models.hf_configs import KNOWN_CONFIGS
 
-    known = [
-        _row(f"{HF}{name}", f"{entry.num_parameters:,} parameters", f"config.json of {name}")
-        for name, entry in KNOWN.items()
+    hf_rows = [
+        _row(f"{HF_PREFIX}{name}", f"{entry.num_parameters:,} parameters", f"config.json of {name}")
+        for name, entry in KNOWN_CONFIGS.items()
     ]
     presets = [
-        _row(name, f"{preset.num_parameters:,} parameters{_own_settings(preset.settings)}", preset.source)
+        _row(name, f"{preset.num_parameters:,} parameters{_format_preset_options(preset.options)}", preset.source)
         for name, preset in PRESETS.items()
     ]
-    return sorted(presets + known, key=lambda row: row["name"])
+    return sorted(presets + hf_rows, key=lambda row: row["name"])
 
 
-def _own_settings(settings: Mapping[str, Any]) -> str:
-    """Like "; settings: length=1024, attention=explicit|fused"."""
-    shown = (f"{key}={'|'.join(value) if isinstance(value, tuple) else value}" for key, value in settings.items())
-    return f"; options: {', '.join(shown)}" if settings else ""
+def _format_preset_options(options: Mapping[str, Any]) -> str:
+    """Format a preset's options, e.g. "; options: seq_len=1024, attention=explicit|fused"."""
+    pairs = (f"{key}={'|'.join(value) if isinstance(value, tuple) else value}" for key, value in options.items())
+    return f"; options: {', '.join(pairs)}" if options else ""
 
 
 LISTS: Mapping[str, Callable[[], list[Row]]] = {
-    "strategies": strategies,
-    "clusters": clusters,
-    "tasks": tasks,
-    "workloads": workloads,
+    "strategies": strategy_rows,
+    "clusters": cluster_rows,
+    "tasks": task_rows,
+    "workloads": workload_rows,
 }
 
 
-def show(kind: str, as_json: bool) -> None:
-    """Print one of the lists."""
+def show_list(kind: str, as_json: bool) -> None:
+    """Print the list of strategies, clusters, tasks or workloads."""
     rows = LISTS[kind]()
     if as_json:
         print_json(rows)
@@ -82,7 +82,7 @@ def show(kind: str, as_json: bool) -> None:
     if kind == "strategies":
         _show_by_effect(rows)
         return
-    console = results()
+    console = stdout_console()
     width = max(len(row["name"]) for row in rows)
     for row in rows:
         console.print(f"{row['name']:{width}}  {row['summary']}", markup=False, soft_wrap=True)
@@ -90,23 +90,23 @@ def show(kind: str, as_json: bool) -> None:
 
 
 def _show_by_effect(rows: Sequence[Row]) -> None:
-    from geartrain.training.core.strategy import EFFECTS
+    from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 
-    console = results()
+    console = stdout_console()
     width = max(len(row["name"]) for row in rows)
-    for effect, meaning in EFFECTS.items():
+    for effect, meaning in EFFECT_DESCRIPTIONS.items():
         console.print(f"{effect}: {meaning}", style="bold", markup=False, soft_wrap=True)
         for row in rows:
             if row["effect"] == effect:
                 console.print(f"  {row['name']:{width}}  {row['summary']}", markup=False, soft_wrap=True)
         console.print()
-    going_on = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
-    console.print(f"If a worker fails, these continue with the others: {going_on}.", markup=False, soft_wrap=True)
+    fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
+    console.print(f"If a worker fails, these continue with the others: {fault_tolerant}.", markup=False, soft_wrap=True)
     console.print("`geartrain strategies NAME` shows the update rule, cost, options and paper of one.", markup=False)
 
 
-def first_line(value: Any) -> str:
-    """The first line of a docstring, without a name and colon before it."""
+def docstring_summary(value: Any) -> str:
+    """Return the first line of an object's docstring, without a leading "name: "."""
     line = (inspect.getdoc(value) or "").split("\n")[0].rstrip(".")
     head, colon, rest = line.partition(": ")
     return rest if colon and head.strip("`").isidentifier() else line

@@ -1,4 +1,4 @@
-"""The flags of `geartrain plan`; what it does stands in `geartrain.cli.commands.plan`."""
+"""The flags of `geartrain plan`, which is implemented in `geartrain.cli.commands.plan`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli.commands.predict_flags import Compute, Json, Task, Workload
+from geartrain.cli.commands.predict_flags import ComputeFlag, JsonFlag, TaskFlag, WorkloadFlag
 
 EPILOG = (
     "Examples:\n\n"
@@ -18,8 +18,8 @@ EPILOG = (
 
 
 def plan(
-    workload: Workload = None,
-    task: Task = None,
+    workload: WorkloadFlag = None,
+    task: TaskFlag = None,
     cluster: Annotated[
         str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
     ] = "ethernet-10g",
@@ -44,27 +44,27 @@ def plan(
             "of compare --target-loss (or --target-metric) --out.",
         ),
     ] = None,
-    compute: Compute = None,
+    compute: ComputeFlag = None,
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Write plan.py, plan.toml, plan.sh and plan.json there.")
     ] = None,
-    as_json: Json = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Choose strategy, batch size, workers, servers and settings for a model on a cluster, and explain why.
 
     Exit code 2 if the request is invalid, or nothing fits into memory.
     """
-    from geartrain.api.plan import ask
+    from geartrain.api.plan import build_plan_request
     from geartrain.cli.commands.plan import plan as run_plan
 
-    asked, names = ask(
+    request, names = build_plan_request(
         workload=workload,
         task=task,
         cluster=cluster,
         workers=ranks,
         batch=batch,
-        efficiency=min_efficiency,
+        min_efficiency=min_efficiency,
         statistics=statistics,
         compute=compute,
     )
-    raise typer.Exit(run_plan(asked, names, out, as_json))
+    raise typer.Exit(run_plan(request, names, out, as_json))

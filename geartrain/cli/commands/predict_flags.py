@@ -1,4 +1,4 @@
-"""The flags of `geartrain predict`; what it does stands in `geartrain.cli.commands.predict`."""
+"""The flags of `geartrain predict`, which is implemented in `geartrain.cli.commands.predict`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ EPILOG = (
     "geartrain predict --task digits --ranks 2,4 --simulate"
 )
 
-Workload = Annotated[
+WorkloadFlag = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
@@ -23,16 +23,16 @@ Workload = Annotated[
         show_default=False,
     ),
 ]
-Task = Annotated[
+TaskFlag = Annotated[
     str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:CLASS).")
 ]
-Batch = Annotated[
+BatchFlag = Annotated[
     int | None, typer.Option(metavar="N", help="Global batch size, over all workers; the same in all runs.")
 ]
-BatchPerRank = Annotated[
+BatchPerWorkerFlag = Annotated[
     int | None, typer.Option(metavar="N", help="Batch size per worker. (default: 32, unless --batch is given)")
 ]
-Compute = Annotated[
+ComputeFlag = Annotated[
     str | None,
     typer.Option(
         metavar="MODEL",
@@ -41,7 +41,7 @@ Compute = Annotated[
         "(default: measured for a task on cluster local, roofline otherwise)",
     ),
 ]
-Shares = Annotated[
+BatchSplitFlag = Annotated[
     str | None,
     typer.Option(
         metavar="equal|speed",
@@ -50,13 +50,15 @@ Shares = Annotated[
         show_default=False,
     ),
 ]
-Simulate = Annotated[bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
+SimulateFlag = Annotated[
+    bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")
+]
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 
 
 def predict(
-    workload: Workload = None,
-    task: Task = None,
+    workload: WorkloadFlag = None,
+    task: TaskFlag = None,
     cluster: Annotated[
         str, typer.Option(metavar="LIST", help="Clusters, comma-separated: presets (geartrain clusters) or TOML files.")
     ] = "local",
@@ -69,12 +71,12 @@ def predict(
     ranks: Annotated[
         str, typer.Option(metavar="LIST", help="Numbers of workers, comma-separated; servers are extra.")
     ] = "1,2,4,8",
-    batch: Batch = None,
-    batch_per_worker: BatchPerRank = None,
-    compute: Compute = None,
-    batch_split: Shares = None,
-    simulate: Simulate = False,
-    as_json: Json = False,
+    batch: BatchFlag = None,
+    batch_per_worker: BatchPerWorkerFlag = None,
+    compute: ComputeFlag = None,
+    batch_split: BatchSplitFlag = None,
+    simulate: SimulateFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Predict step time, memory, energy and price, what limits the step, and which upgrade helps most.
 
@@ -83,19 +85,19 @@ def predict(
     from geartrain.cli.startup import load_torch
 
     load_torch()
-    from geartrain.api.run import questions, runs
+    from geartrain.api.run import expand_runs, to_run_specs
     from geartrain.cli.commands.predict import predict as run_predictions
-    from geartrain.cli.numbers import numbers
+    from geartrain.cli.worker_counts import parse_worker_counts
 
-    asked = runs(
+    all_runs = expand_runs(
         workload=workload,
         task=task,
         cluster=cluster,
         strategies=strategies,
-        workers=numbers(ranks),
+        workers=parse_worker_counts(ranks),
         batch=batch,
         batch_per_worker=batch_per_worker,
         compute=compute,
-        shares=batch_split,
+        batch_split=batch_split,
     )
-    raise typer.Exit(run_predictions(questions(asked), simulate, as_json))
+    raise typer.Exit(run_predictions(to_run_specs(all_runs), simulate, as_json))

@@ -1,4 +1,4 @@
-"""`geartrain calibrate --profile`: a profile of a device, measured kernel by kernel or read from a trace."""
+"""Implements `geartrain calibrate --profile`: builds a device profile from benchmarks or a profiler trace."""
 
 from __future__ import annotations
 
@@ -8,32 +8,33 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from geartrain.cli.output import kept, print_json, results, tell, told
+from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.units import format_flops, format_rate, format_time
-from geartrain.common.write import check_file, write_together
+from geartrain.common.units import format_bandwidth, format_flops, format_time
+from geartrain.common.write import check_writable, write_files_atomically
 from geartrain.perf.cluster.load import load_device
-from geartrain.perf.trace.text import print_whole
+from geartrain.perf.trace.text import print_full_width
 
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
 
-    from geartrain.perf.compute.profile import Profile
+    from geartrain.perf.compute.profile import DeviceProfile
 
-_STAGES = 3
-SAMPLES = 32
+_NUM_STAGES = 3
+DEFAULT_BATCH = 32
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asked:
-    """What was asked for on the command line.
+class ProfileOptions:
+    """The command-line options of `geartrain calibrate --profile`.
 
     Attributes:
-        out: the file of the profile.
-        trace, device: a trace of `torch.profiler` that it is read from, and what ran there; else it is measured here.
-        task, batch: whose operations are measured at their shapes, too, and samples that a worker takes at once.
-        others: flags that were given and have no meaning here.
-        force, quick: overwrite; fewer shapes and repeats.
+        out: The profile file to write.
+        trace, device: A `torch.profiler` trace to import, and the device it ran on. If None, this machine is measured.
+        task, batch: A task whose ops are also measured at their exact shapes, and its local batch size.
+        conflicting_flags: Flags that were given but do not apply to `--profile`.
+        overwrite: Replace an existing file.
+        quick: Use fewer shapes and repeats.
     """
 
     out: Path
@@ -41,92 +42,94 @@ class Asked:
     device: str | None
     task: str | None
     batch: int | None
-    others: tuple[str, ...]
-    force: bool
+    conflicting_flags: tuple[str, ...]
+    overwrite: bool
     quick: bool
 
 
-def make_profile(asked: Asked, as_json: bool) -> int:
-    """Measure or read, tell, and write; the exit code."""
-    _check(asked)
-    profile = _traced(asked) if asked.trace else _measured(asked)
-    complete = kept(lambda: write_together({asked.out: profile.text().encode()}))
+def make_profile(options: ProfileOptions, as_json: bool) -> int:
+    """Measure or import a device profile, write and print it, and return the exit code."""
+    _validate_options(options)
+    profile = _import_trace(options) if options.trace else _benchmark_device(options)
+    write_ok = try_write(lambda: write_files_atomically({options.out: profile.to_json().encode()}))
     if as_json:
-        print_json(_plain(profile))
+        print_json(_to_json(profile))
     else:
-        console = results()
-        for line in _lines(profile):
+        console = stdout_console()
+        for line in _summary_lines(profile):
             console.print(line, markup=False, soft_wrap=True)
-        print_whole(console, _errors_table(profile))
-    if complete:
-        tell(f"profile: {asked.out} (--compute profile:{asked.out})")
-    return 0 if complete else 1
+        print_full_width(console, _errors_table(profile))
+    if write_ok:
+        print_notes(f"profile: {options.out} (--compute profile:{options.out})")
+    return 0 if write_ok else 1
 
 
-def _check(asked: Asked) -> None:
-    if asked.others:
+def _validate_options(options: ProfileOptions) -> None:
+    if options.conflicting_flags:
         raise ConfigurationError(
-            f"--profile measures the kernels of one device, not the network; leave out {', '.join(asked.others)}"
+            f"--profile measures the kernels of one device, not the network; leave out {', '.join(options.conflicting_flags)}"
         )
-    if asked.out.suffix != ".json":
-        raise ConfigurationError(f"--profile {asked.out}: a profile's name ends in .json")
-    if (asked.trace is None) != (asked.device is None):
+    if options.out.suffix != ".json":
+        raise ConfigurationError(f"--profile {options.out}: a profile's name ends in .json")
+    if (options.trace is None) != (options.device is None):
         raise ConfigurationError(
             "--trace and --device need each other: give the device that ran the trace, a preset like h100-sxm5 or a "
             "TOML file; its peak rates are used for kernels that the trace does not have"
         )
-    if asked.task is None and asked.batch is not None:
+    if options.task is None and options.batch is not None:
         raise ConfigurationError("--batch says how many samples of a task are taken at once; give --task, too")
-    if asked.task is not None and asked.trace is not None:
+    if options.task is not None and options.trace is not None:
         raise ConfigurationError("--task measures operations on this machine, --trace reads what ran; give one of them")
-    check_file(asked.out)
-    if asked.out.exists() and not asked.force:
-        raise ConfigurationError(f"{asked.out} exists already; give --overwrite to overwrite it, or another name")
+    check_writable(options.out)
+    if options.out.exists() and not options.overwrite:
+        raise ConfigurationError(f"{options.out} exists already; give --overwrite to overwrite it, or another name")
 
 
-def _traced(asked: Asked) -> Profile:
+def _import_trace(options: ProfileOptions) -> DeviceProfile:
     from geartrain.analysis.calibration.trace_import import profile_from_trace
 
-    assert asked.trace is not None and asked.device is not None, "checked before"
-    return profile_from_trace(asked.trace, device=load_device(asked.device), name=asked.out.stem)
+    assert options.trace is not None and options.device is not None, "checked before"
+    return profile_from_trace(options.trace, device=load_device(options.device), name=options.out.stem)
 
 
-def _measured(asked: Asked) -> Profile:
+def _benchmark_device(options: ProfileOptions) -> DeviceProfile:
     import torch
 
-    from geartrain.analysis.calibration.effort import QUICK, USUAL
+    from geartrain.analysis.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
     from geartrain.analysis.calibration.kernels import measure_profile
-    from geartrain.analysis.calibration.operations import task_table
+    from geartrain.analysis.calibration.op_benchmark import measure_task_ops
     from geartrain.models.tasks import get_task
 
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    task = get_task(asked.task) if asked.task else None
-    with told(_STAGES + (task is not None)) as bar:
+    task = get_task(options.task) if options.task else None
+    with stderr_progress(_NUM_STAGES + (task is not None)) as bar:
 
         @contextmanager
-        def stage(what: str) -> Iterator[None]:
-            bar.start(what)
+        def stage(label: str) -> Iterator[None]:
+            bar.start(label)
             yield
-            bar.done(what)
+            bar.done(label)
 
-        profile = measure_profile(device, QUICK if asked.quick else USUAL, name=asked.out.stem, stage=stage)
+        profile = measure_profile(
+            device, QUICK_BUDGET if options.quick else DEFAULT_BUDGET, name=options.out.stem, stage=stage
+        )
         if task is None:
             return profile
         with stage(f"operations of {task.name}"):
-            turns = 1 if asked.quick else 3
-            return replace(profile, table=task_table(task, asked.batch or SAMPLES, device, turns))
+            rounds = 1 if options.quick else 3
+            return replace(profile, table=measure_task_ops(task, options.batch or DEFAULT_BATCH, device, rounds))
 
 
-def _lines(profile: Profile) -> Iterator[str]:
-    device, over = profile.device, profile.overheads
+def _summary_lines(profile: DeviceProfile) -> Iterator[str]:
+    device, overheads = profile.device, profile.overheads
     flops = ", ".join(f"{name} {format_flops(rate)}" for name, rate in device.flops.items())
-    yield f"{device.name}: {flops}; memory {format_rate(device.memory_bandwidth, 'B')}"
-    lanes = "host and device in parallel" if profile.queued else "host and device in sequence"
-    host = over.between + over.before.get("default", 0.0) + over.launch
-    yield f"{lanes}; of an operation the host takes {format_time(host)} before its kernel"
+    yield f"{device.name}: {flops}; memory {format_bandwidth(device.memory_bandwidth, 'B')}"
+    execution_mode = "host and device in parallel" if profile.queued else "host and device in sequence"
+    host_overhead = overheads.between + overheads.before.get("default", 0.0) + overheads.launch
+    yield f"{execution_mode}; of an operation the host takes {format_time(host_overhead)} before its kernel"
 
 
-def _errors_table(profile: Profile) -> TextTable:
+def _errors_table(profile: DeviceProfile) -> TextTable:
     from rich import box
     from rich.table import Table as TextTable
 
@@ -138,8 +141,8 @@ def _errors_table(profile: Profile) -> TextTable:
     return table
 
 
-def _plain(profile: Profile) -> dict[str, Any]:
-    """SI units."""
+def _to_json(profile: DeviceProfile) -> dict[str, Any]:
+    """Return a summary of the profile as JSON-serializable data in SI units."""
     return {
         "name": profile.name,
         "device": profile.device.model_dump(mode="json"),

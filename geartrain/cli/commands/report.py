@@ -1,4 +1,4 @@
-"""`geartrain report`: from folders of runs to one page."""
+"""Implements `geartrain report`, which turns run folders into an HTML page."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.analysis.report.page import write_report
-from geartrain.cli.output import results, tell
+from geartrain.cli.output import print_notes, stdout_console
 
 
 def report(folders: Sequence[Path], out: Path | None) -> int:
-    """Write the page and say where it stands; the exit code, which is 1 where something in the folders is damaged."""
+    """Write the report and print its path. Return exit code 1 if any input file is corrupt."""
     damaged: list[str] = []
     path = write_report(folders, out, damaged.append)
-    results().print(str(path), markup=False, soft_wrap=True)
-    tell(*damaged)
+    stdout_console().print(str(path), markup=False, soft_wrap=True)
+    print_notes(*damaged)
     return 1 if damaged else 0

@@ -1,4 +1,4 @@
-"""`geartrain simulate` and `geartrain run`: any script written for torchrun, with a summary at its end."""
+"""Implements `geartrain simulate` and `geartrain run`, which run a torchrun script and print a summary."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from geartrain.analysis.report.answer import print_parts
+from geartrain.analysis.report.result import print_display_items
 from geartrain.api.script_run import ScriptRun, check_script
-from geartrain.cli.output import kept, print_json, results, tell
+from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
 from geartrain.common.errors import RunError
-from geartrain.common.resource_limits import check_whole
+from geartrain.common.resource_limits import check_int_range
+from geartrain.perf.trace.breakdown import RunBreakdown, break_down_run
 from geartrain.perf.trace.files import write_trace
 from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.split import Split, split
 
-RANKS = 2
-"""How many processes a script runs on unless something else is said."""
+DEFAULT_RANKS = 2
+"""Default number of processes for `geartrain run`."""
 
 
 def simulate(
@@ -34,7 +34,7 @@ def simulate(
     trace: Path | None,
     as_json: bool,
 ) -> int:
-    """Run a script under the virtual clock and tell what it came to; the exit code."""
+    """Run a script in virtual time, print a summary, and return the exit code."""
     check_script(script, ranks, trace=trace, module=module, simulated=True)
     from geartrain.cli.startup import load_torch
     from geartrain.perf.cluster import load_cluster
@@ -43,23 +43,23 @@ def simulate(
     load_torch()
     from geartrain.engines.simulated.script.run import simulate_script
 
-    machines, model = load_cluster(cluster), parse_compute(compute)
+    resolved_cluster, compute_model = load_cluster(cluster), parse_compute(compute)
 
     def run() -> RunRecord:
         return simulate_script(
             script,
             list(args),
-            machines,
+            resolved_cluster,
             ranks,
-            compute=model,
+            compute=compute_model,
             real_clock=real_clock,
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
         )
 
-    code = run_and_tell(run, trace, as_json)
-    tell(*model.report())
+    code = run_and_report(run, trace, as_json)
+    print_notes(*compute_model.report())
     return code
 
 
@@ -70,22 +70,22 @@ def run(
     ranks: int | None,
     module: bool,
     trace: Path | None,
-    patience: str | None,
+    timeout: str | None,
     max_restarts: int,
     as_json: bool,
 ) -> int:
-    """Run a script on processes of this machine, or of a launch, and tell what it came to; the exit code.
+    """Run a script on local or launcher-started processes, print a summary, and return the exit code.
 
     Args:
-        ranks: None: as many as the launcher started, or, without one, `RANKS`.
+        ranks: Defaults to the launcher's world size, or `DEFAULT_RANKS` without a launcher.
     """
-    from geartrain.cli.launch import led
-    from geartrain.engines.launch.environment import launched
-    from geartrain.engines.launch.multinode.command import launched_with_others
+    from geartrain.cli.launch import run_on_leader
+    from geartrain.engines.launch.environment import detect_launcher
+    from geartrain.engines.launch.multinode.command import is_multiprocess_launch
 
-    found = launched() if launched_with_others() else None
-    ranks = ranks if ranks is not None else found.size if found else RANKS
-    return led(lambda: _run(script, args, ranks, module, trace, patience, max_restarts, as_json))
+    launch = detect_launcher() if is_multiprocess_launch() else None
+    ranks = ranks if ranks is not None else launch.size if launch else DEFAULT_RANKS
+    return run_on_leader(lambda: _run(script, args, ranks, module, trace, timeout, max_restarts, as_json))
 
 
 def _run(
@@ -94,29 +94,27 @@ def _run(
     ranks: int,
     module: bool,
     trace: Path | None,
-    patience: str | None,
+    timeout: str | None,
     max_restarts: int,
     as_json: bool,
 ) -> int:
     check_script(script, ranks, trace=trace, module=module)
-    from geartrain.engines.launch.local import parse_patience
+    from geartrain.engines.launch.local import parse_timeout
     from geartrain.engines.real.engine import launch_script
 
-    seconds = parse_patience(patience)
-    check_whole("--max-restarts", max_restarts, least=0)
+    seconds = parse_timeout(timeout)
+    check_int_range("--max-restarts", max_restarts, minimum=0)
 
     def start() -> RunRecord:
-        return launch_script(
-            script, list(args), ranks=ranks, module=module, patience=seconds, max_restarts=max_restarts
-        )
+        return launch_script(script, list(args), ranks=ranks, module=module, timeout=seconds, max_restarts=max_restarts)
 
-    return run_and_tell(start, trace, as_json)
+    return run_and_report(start, trace, as_json)
 
 
-def run_and_tell(engine: Callable[[], RunRecord], trace: Path | None, as_json: bool) -> int:
-    """Run a script and tell what it came to; the exit code.
+def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json: bool) -> int:
+    """Run a script with `engine`, print a summary, and return the exit code.
 
-    What the script prints goes to standard output, or, when that is wanted for JSON, to standard error.
+    With `as_json`, the script's own output is redirected to stderr.
     """
     try:
         if as_json:
@@ -125,48 +123,48 @@ def run_and_tell(engine: Callable[[], RunRecord], trace: Path | None, as_json: b
         else:
             record = engine()
     except RunError as error:
-        # The error says more than a table of what came before it would; a trace shows how it came to it.
-        broken = error.record
-        if trace and isinstance(broken, RunRecord):
-            kept(lambda: _write(broken, split(broken), trace))
+        # Skip the summary table after a failure, but keep the trace, which shows what led to it.
+        partial_record = error.record
+        if trace and isinstance(partial_record, RunRecord):
+            try_write(lambda: _save_trace(partial_record, break_down_run(partial_record), trace))
         raise
-    complete = _tell(record, trace, as_json)
+    write_ok = _report_run(record, trace, as_json)
     if record.interrupted:
         return 130
-    return 0 if complete else 1
+    return 0 if write_ok else 1
 
 
-def _tell(record: RunRecord, trace: Path | None, as_json: bool) -> bool:
-    """Write the trace and print the summary; whether all could be written."""
-    found = ScriptRun(record)
-    complete = trace is None or kept(lambda: _write(record, found.split, trace))
+def _report_run(record: RunRecord, trace: Path | None, as_json: bool) -> bool:
+    """Write the trace and print the summary. Return False if the trace could not be written."""
+    result = ScriptRun(record)
+    write_ok = trace is None or try_write(lambda: _save_trace(record, result.time_breakdown, trace))
     if as_json:
-        print_json(found.as_json())
-        return complete
+        print_json(result.as_json())
+        return write_ok
     sys.stdout.flush()
-    print_parts(results(), found.parts())
+    print_display_items(stdout_console(), result.display_items())
     if record.interrupted:
-        tell(f"the run ended early: {record.interrupted}")
-    return complete
+        print_notes(f"the run ended early: {record.interrupted}")
+    return write_ok
 
 
-def _write(record: RunRecord, parts: Split, trace: Path) -> None:
-    write_trace(trace, record, parts)
-    tell(f"trace: {trace} (open it at https://ui.perfetto.dev)")
+def _save_trace(record: RunRecord, breakdown: RunBreakdown, trace: Path) -> None:
+    write_trace(trace, record, breakdown)
+    print_notes(f"trace: {trace} (open it at https://ui.perfetto.dev)")
 
 
 @contextmanager
 def _output_to_stderr() -> Iterator[None]:
-    """Let this process and those that it starts write to standard error where they mean standard output."""
+    """Redirect stdout to stderr for this process and its children."""
     import os
 
     sys.stdout.flush()
-    kept = os.dup(1)
-    before, sys.stdout = sys.stdout, sys.stderr
+    saved_fd = os.dup(1)
+    saved_stdout, sys.stdout = sys.stdout, sys.stderr
     try:
         os.dup2(2, 1)
         yield
     finally:
-        sys.stdout = before
-        os.dup2(kept, 1)
-        os.close(kept)
+        sys.stdout = saved_stdout
+        os.dup2(saved_fd, 1)
+        os.close(saved_fd)

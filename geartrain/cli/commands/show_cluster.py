@@ -5,45 +5,49 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from geartrain.cli.output import print_json, results
+from geartrain.cli.output import print_json, stdout_console
 from geartrain.perf.cluster import (
     Cluster,
     Device,
     Measurements,
-    Preset,
+    PresetSummary,
     list_devices,
     load_cluster,
     load_device,
     origin_of,
 )
 
-_NO_CONSTANTS = ("name", "summary", "source", "origins", "measured", "batch_split")
-_NAMES = ("name", "kind", "source", "node", "direction", "bidirectional")  # say which constant, and are none
+_METADATA_FIELDS = ("name", "summary", "source", "origins", "measured", "batch_split")
+_IDENTIFIER_FIELDS = ("name", "kind", "source", "node", "direction", "bidirectional")  # labels, not constants
 _NO_ORIGIN = "no source given"
 
 
-def show(name: str, as_json: bool) -> None:
+def show_cluster(name: str, as_json: bool) -> None:
     """Print the constants of a preset or file, or of a device."""
     if name in {device.name for device in list_devices()}:
         device = load_device(name)
-        what = Preset(name, f'a device; a cluster file names it: device = "{name}"', device.source)
-        _show(what, list(constants(device)), {}, None, as_json)
+        header = PresetSummary(name, f'a device; a cluster file names it: device = "{name}"', device.source)
+        _print_constants(header, list(iter_constants(device)), {}, None, as_json)
     else:
         cluster = load_cluster(name)
-        what = Preset(cluster.name, cluster.summary, cluster.source)
-        _show(what, list(constants(cluster)), cluster.origins, cluster.measured, as_json)
+        header = PresetSummary(cluster.name, cluster.summary, cluster.source)
+        _print_constants(header, list(iter_constants(cluster)), cluster.origins, cluster.measured, as_json)
 
 
-def _show(
-    what: Preset, rows: list[tuple[str, Any]], origins: Mapping[str, str], measured: Measurements | None, as_json: bool
+def _print_constants(
+    header: PresetSummary,
+    rows: list[tuple[str, Any]],
+    origins: Mapping[str, str],
+    measured: Measurements | None,
+    as_json: bool,
 ) -> None:
     if as_json:
-        told = [{"key": key, "value": value, "origin": origin_of(key, origins)} for key, value in rows]
-        print_json({**what._asdict(), "constants": told, "measured": measured.model_dump() if measured else None})
+        entries = [{"key": key, "value": value, "origin": origin_of(key, origins)} for key, value in rows]
+        print_json({**header._asdict(), "constants": entries, "measured": measured.model_dump() if measured else None})
         return
-    console = results()
-    console.print(f"{what.name}  {what.summary}", markup=False, soft_wrap=True)
-    console.print(f"source: {what.source}", style="dim", markup=False, soft_wrap=True)
+    console = stdout_console()
+    console.print(f"{header.name}  {header.summary}", markup=False, soft_wrap=True)
+    console.print(f"source: {header.source}", style="dim", markup=False, soft_wrap=True)
     width = max(len(key) for key, _ in rows)
     for key, value in rows:
         console.print(f"{key:{width}}  {value}", markup=False, soft_wrap=True)
@@ -52,20 +56,20 @@ def _show(
             console.print(f"{'':{width}}  {origin}", style="dim", markup=False, soft_wrap=True)
 
 
-def constants(described: Cluster | Device) -> Iterator[tuple[str, Any]]:
-    """Place and value of every constant, quantities as text with a unit."""
-    left_out = set(_NO_CONSTANTS)
-    if isinstance(described, Cluster) and not described.events:
-        left_out |= {"recovery", "event_time_scale"}  # which say something of planned events only
-    yield from _leaves(described.model_dump(mode="json", exclude_none=True, exclude=left_out), "")
+def iter_constants(spec: Cluster | Device) -> Iterator[tuple[str, Any]]:
+    """Yield the key path and value of every constant, with quantities as strings with units."""
+    excluded = set(_METADATA_FIELDS)
+    if isinstance(spec, Cluster) and not spec.events:
+        excluded |= {"recovery", "event_time_scale"}  # only relevant with injected faults
+    yield from _leaves(spec.model_dump(mode="json", exclude_none=True, exclude=excluded), "")
 
 
-def _leaves(data: Any, where: str) -> Iterator[tuple[str, Any]]:
+def _leaves(data: Any, key_path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(data, Mapping):
         for key, value in data.items():
-            yield from _leaves(value, f"{where}.{key}" if where else str(key))
+            yield from _leaves(value, f"{key_path}.{key}" if key_path else str(key))
     elif isinstance(data, list):
         for index, value in enumerate(data):
-            yield from _leaves(value, f"{where}[{index}]")
-    elif where.rpartition(".")[2] not in _NAMES:
-        yield where, data
+            yield from _leaves(value, f"{key_path}[{index}]")
+    elif key_path.rpartition(".")[2] not in _IDENTIFIER_FIELDS:
+        yield key_path, data

@@ -1,4 +1,4 @@
-"""`geartrain strategies NAME`: the rule of one strategy, what it costs, when to use it, its settings and its source."""
+"""Implements `geartrain strategies NAME`: shows a strategy's update rule, cost, uses, options and source."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import textwrap
 from dataclasses import fields
 from typing import Any
 
-from geartrain.cli.output import print_json, results
-from geartrain.strategies import PREDICTED, TABLE, parse
+from geartrain.cli.output import print_json, stdout_console
+from geartrain.strategies import PREDICTION_ONLY, STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Equivalence, Strategy
-from geartrain.training.core.strategy_format import written
+from geartrain.training.core.strategy_format import format_options
 
 ON_LOST_WORKER = {"survives": "survives", "restarts": "restarts from checkpoint", "ends": "ends"}
 ON_RESIZE = {
@@ -21,82 +21,90 @@ ON_RESIZE = {
     "refused": "not possible: each worker has state of its own",
 }
 
-NEEDS = {
+REQUIREMENT_DESCRIPTIONS = {
     "any_source": "receives from whichever worker sends first",
-    "lanes": "communicates in the background while it computes",
+    "background_tasks": "communicates in the background while it computes",
     "data_dependent": "what is sent depends on gradient values: trains only, no simulation of timing alone",
     "attachable": "works in your own training loop (`geartrain.attach`)",
     "closure": "your loop has to call `optimizer.step(closure)`",
-    "ordered_model": "the model has to consist of blocks, one after another",
+    "sequential_model": "the model has to consist of blocks, one after another",
     "modules": "needs the model's modules: no simulation of timing alone",
-    "timed": "measures times while it runs and adapts to them",
-    "own_samples": "time decides how many samples a step has, not the global batch size",
-    "adding_switch": "needs a switch that adds numbers",
+    "timing_dependent": "measures times while it runs and adapts to them",
+    "dynamic_batch_size": "time decides how many samples a step has, not the global batch size",
+    "aggregating_switch": "needs a switch that adds numbers",
 }
-"""What the fields of `Needs` mean to a user."""
+"""User-facing descriptions of the fields of `Requirements`."""
 
 _HEADING = re.compile(r"^(Args|Example|Source|Attributes):")
-_SETTING = re.compile(r"^    (\w+(?:, \w+)*): ")
+_OPTION_LINE = re.compile(r"^    (\w+(?:, \w+)*): ")
 
 
-def show(text: str, as_json: bool) -> None:
-    """Print what a strategy, `name` or `name:key=value,...`, says of itself."""
+def show_strategy(text: str, as_json: bool) -> None:
+    """Print the documentation of a strategy given as `name` or `name:key=value,...`."""
     strategy = parse(text)
-    told = describe(strategy)
+    info = describe_strategy(strategy)
     if as_json:
-        print_json(told)
+        print_json(info)
         return
-    console = results()
-    console.print(f"{told['strategy']}  {told['summary']}", markup=False, soft_wrap=True)
-    console.print(f"paper: {told['paper']}", style="dim", markup=False, soft_wrap=True)
+    console = stdout_console()
+    console.print(f"{info['strategy']}  {info['summary']}", markup=False, soft_wrap=True)
+    console.print(f"paper: {info['paper']}", style="dim", markup=False, soft_wrap=True)
     for name in ("rule", "cost", "when to use"):
-        if told[name]:  # a strategy of one's own may leave parts out
+        if info[name]:  # user-defined strategies may omit sections
             console.print(f"\n{name}", style="bold")
-            console.print(_indented(told[name]), markup=False, soft_wrap=True)
-    console.print("\nsettings" if told["options"] else "\nno options", style="bold")
-    for name, setting in told["options"].items():
-        console.print(f"  {name} = {setting['value']}", markup=False, soft_wrap=True)
-        meaning = textwrap.wrap(setting["meaning"], min(console.width, 120) - 6)
+            console.print(_indented(info[name]), markup=False, soft_wrap=True)
+    console.print("\nsettings" if info["options"] else "\nno options", style="bold")
+    for name, option in info["options"].items():
+        console.print(f"  {name} = {option['value']}", markup=False, soft_wrap=True)
+        meaning = textwrap.wrap(option["meaning"], min(console.width, 120) - 6)
         console.print(_indented("\n".join(meaning), 6), style="dim", markup=False, soft_wrap=True)
-    if told["equivalences"]:
+    if info["equivalences"]:
         console.print("\nsame weights", style="bold")
-        console.print(_indented("\n".join(told["equivalences"])), markup=False, soft_wrap=True)
-    console.print(f"\nif a worker fails: {told['lost worker']}", markup=False, soft_wrap=True)
-    console.print(f"with another number of workers: {told['resize']}", markup=False, soft_wrap=True)
-    if told["needs"]:
+        console.print(_indented("\n".join(info["equivalences"])), markup=False, soft_wrap=True)
+    console.print(f"\nif a worker fails: {info['lost worker']}", markup=False, soft_wrap=True)
+    console.print(f"with another number of workers: {info['resize']}", markup=False, soft_wrap=True)
+    if info["needs"]:
         console.print("\nin your program and on your cluster", style="bold")
-        console.print(_indented("\n".join(NEEDS[need] for need in told["needs"])), markup=False, soft_wrap=True)
-    if told["source"]:  # what a docstring says beside `paper`
-        console.print(f"\nsource: {told['source']}", style="dim", markup=False, soft_wrap=True)
+        console.print(
+            _indented("\n".join(REQUIREMENT_DESCRIPTIONS[requirement] for requirement in info["needs"])),
+            markup=False,
+            soft_wrap=True,
+        )
+    if info["source"]:  # sources that the docstring lists in addition to `paper`
+        console.print(f"\nsource: {info['source']}", style="dim", markup=False, soft_wrap=True)
 
 
-def describe(strategy: Strategy) -> dict[str, Any]:
-    """All that is shown, by name: texts are those of the class's docstring."""
-    body, sections = _parts(strategy)
-    costs = next((at for at, text in enumerate(body) if text.startswith("Costs")), len(body))
-    uses = next((at for at, text in enumerate(body) if at > costs and text.startswith("Use")), len(body))
-    meanings = _meanings(sections.get("Args", ""))
-    settings = {name: {"value": value, "meaning": meanings.get(name, "")} for name, value in written(strategy).items()}
-    known = {**TABLE, **PREDICTED}
-    needs = [field.name for field in fields(strategy.needs) if getattr(strategy.needs, field.name)]
+def describe_strategy(strategy: Strategy) -> dict[str, Any]:
+    """Return a strategy's documentation as a dict, with the text taken from its class docstring."""
+    body, sections = _split_docstring(strategy)
+    cost_start = next((index for index, text in enumerate(body) if text.startswith("Costs")), len(body))
+    usage_start = next(
+        (index for index, text in enumerate(body) if index > cost_start and text.startswith("Use")), len(body)
+    )
+    option_docs = _parse_option_docs(sections.get("Args", ""))
+    options = {
+        name: {"value": value, "meaning": option_docs.get(name, "")} for name, value in format_options(strategy).items()
+    }
+    registry = {**STRATEGY_REGISTRY, **PREDICTION_ONLY}
+    requirements = [field.name for field in fields(strategy.requirements) if getattr(strategy.requirements, field.name)]
     return {
         "strategy": str(strategy),
-        "summary": known[strategy.name].summary if strategy.name in known else "a strategy of your own",
+        "summary": registry[strategy.name].summary if strategy.name in registry else "a strategy of your own",
         "paper": str(strategy.paper),
-        "rule": "\n\n".join(body[:costs]),
-        "cost": "\n\n".join(body[costs:uses]),
-        "when to use": "\n\n".join(body[uses:]),
-        "options": settings,
-        "equivalences": _limits(strategy),
+        "rule": "\n\n".join(body[:cost_start]),
+        "cost": "\n\n".join(body[cost_start:usage_start]),
+        "when to use": "\n\n".join(body[usage_start:]),
+        "options": options,
+        "equivalences": _describe_equivalences(strategy),
         "lost worker": ON_LOST_WORKER[strategy.on_lost_worker],
         "resize": ON_RESIZE[strategy.on_resize],
-        "needs": needs,
+        "needs": requirements,
         "source": " ".join(sections.get("Source", "").split()),
     }
 
 
-def _parts(strategy: Strategy) -> tuple[list[str], dict[str, str]]:
-    """The paragraphs of the docstring that stand under no heading, and those that do."""
+def _split_docstring(strategy: Strategy) -> tuple[list[str], dict[str, str]]:
+    """Split a strategy's docstring into body paragraphs and sections keyed by heading."""
     body, sections = [], {}
     for paragraph in (inspect.getdoc(type(strategy)) or "").split("\n\n"):
         heading = _HEADING.match(paragraph)
@@ -107,32 +115,36 @@ def _parts(strategy: Strategy) -> tuple[list[str], dict[str, str]]:
     return body, sections
 
 
-def _meanings(text: str) -> dict[str, str]:
-    """Setting -> what it means, of the lines under Args; several may share a meaning."""
-    found: dict[str, list[str]] = {}
+def _parse_option_docs(text: str) -> dict[str, str]:
+    """Parse an `Args:` section into a description per option. Several options may share an entry."""
+    lines_by_option: dict[str, list[str]] = {}
     lines: list[str] = []
     for line in text.splitlines():
-        setting = _SETTING.match(line)
-        if setting:
+        match = _OPTION_LINE.match(line)
+        if match:
             lines = []
-            found.update(dict.fromkeys(setting[1].split(", "), lines))
-            line = line[setting.end() :]
+            lines_by_option.update(dict.fromkeys(match[1].split(", "), lines))
+            line = line[match.end() :]
         lines.append(line.strip())
-    return {name: " ".join(lines) for name, lines in found.items()}
+    return {name: " ".join(lines) for name, lines in lines_by_option.items()}
 
 
-def _limits(strategy: Strategy) -> list[str]:
-    """Which settings give the same weights, and whether one worker is the plain loop."""
-    found = [_limit(limit) for limit in strategy.equivalences()]
-    alone = f"{type(strategy)()} and single with 1 worker(s)"
-    return found if not strategy.plain_alone or alone in found or strategy.name == "single" else [*found, alone]
+def _describe_equivalences(strategy: Strategy) -> list[str]:
+    """Return one line per configuration in which the strategy gives the same weights as another."""
+    descriptions = [_describe_equivalence(equivalence) for equivalence in strategy.equivalences()]
+    single_worker_case = f"{type(strategy)()} and single with 1 worker(s)"
+    return (
+        descriptions
+        if not strategy.matches_single_process or single_worker_case in descriptions or strategy.name == "single"
+        else [*descriptions, single_worker_case]
+    )
 
 
-def _limit(limit: Equivalence) -> str:
-    only = f" with {limit.num_workers} worker(s)" if limit.num_workers else ""
-    rounding = ", up to rounding" if limit.relation == "close" else ""
-    return f"{limit.special} and {limit.other}{only}{rounding}"
+def _describe_equivalence(equivalence: Equivalence) -> str:
+    workers_note = f" with {equivalence.num_workers} worker(s)" if equivalence.num_workers else ""
+    rounding = ", up to rounding" if equivalence.relation == "close" else ""
+    return f"{equivalence.special_case} and {equivalence.reference}{workers_note}{rounding}"
 
 
-def _indented(text: str, by: int = 2) -> str:
-    return "\n".join(" " * by + line if line else line for line in text.splitlines())
+def _indented(text: str, width: int = 2) -> str:
+    return "\n".join(" " * width + line if line else line for line in text.splitlines())

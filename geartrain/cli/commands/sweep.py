@@ -1,26 +1,34 @@
-"""`geartrain sweep`: ask every point behind a progress bar, print and write what came of it."""
+"""Implements `geartrain sweep`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from geartrain.analysis.report.answer import print_parts
+from geartrain.analysis.report.result import print_display_items
 from geartrain.analysis.sweep.export import as_json
-from geartrain.api.sweep import Prepared
-from geartrain.cli.output import kept, notices, print_json, results, tell, told, writing_to
-from geartrain.perf.trace.progress import silent
+from geartrain.api.sweep import PreparedSweep
+from geartrain.cli.output import (
+    locked_output_folder,
+    print_json,
+    print_notes,
+    stderr_console,
+    stderr_progress,
+    stdout_console,
+    try_write,
+)
+from geartrain.perf.trace.progress import no_progress
 
 
-def sweep(asked: Prepared, out: Path | None, json: bool) -> int:
-    """Run the sweep, print it, write it; the exit code."""
-    with writing_to(out):
-        # Without a terminal, a line for each of hundreds of points would say nothing.
-        with told(asked.num_points) if notices().is_terminal else silent() as progress:
-            found = asked.run(progress)
+def sweep(prepared_sweep: PreparedSweep, out: Path | None, json: bool) -> int:
+    """Run, print and optionally save the sweep, and return the exit code."""
+    with locked_output_folder(out):
+        # Without a terminal, progress would be hundreds of uninformative lines.
+        with stderr_progress(prepared_sweep.num_points) if stderr_console().is_terminal else no_progress() as progress:
+            result = prepared_sweep.run(progress)
         if json:
-            print_json(as_json(found.grid))
+            print_json(as_json(result.grid))
         else:
-            print_parts(results(), found.parts())
-        complete = out is None or kept(lambda: tell(f"page: {found.save(out) / 'index.html'}"))
-        tell(*asked.base[0].model.report())
-    return 0 if complete and all(point.winner is not None for point in found.grid.points) else 1
+            print_display_items(stdout_console(), result.display_items())
+        write_ok = out is None or try_write(lambda: print_notes(f"page: {result.save(out) / 'index.html'}"))
+        print_notes(*prepared_sweep.base_specs[0].compute_model.report())
+    return 0 if write_ok and all(point.winner is not None for point in result.grid.points) else 1

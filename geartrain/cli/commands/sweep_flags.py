@@ -1,4 +1,4 @@
-"""The flags of `geartrain sweep`; what it does stands in `geartrain.cli.commands.sweep`."""
+"""The flags of `geartrain sweep`, which is implemented in `geartrain.cli.commands.sweep`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,16 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli.commands.predict_flags import Batch, BatchPerRank, Compute, Json, Shares, Simulate, Task, Workload
+from geartrain.cli.commands.predict_flags import (
+    BatchFlag,
+    BatchPerWorkerFlag,
+    BatchSplitFlag,
+    ComputeFlag,
+    JsonFlag,
+    SimulateFlag,
+    TaskFlag,
+    WorkloadFlag,
+)
 
 EPILOG = (
     "Examples:\n\n"
@@ -30,8 +39,8 @@ def sweep(
             show_default=False,
         ),
     ],
-    workload: Workload = None,
-    task: Task = None,
+    workload: WorkloadFlag = None,
+    task: TaskFlag = None,
     cluster: Annotated[
         str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
     ] = "ethernet-10g",
@@ -41,25 +50,25 @@ def sweep(
     ranks: Annotated[
         int, typer.Option(metavar="N", help="Number of workers, unless --vary ranks; servers are extra.")
     ] = 8,
-    batch: Batch = None,
-    batch_per_worker: BatchPerRank = None,
-    compute: Compute = None,
-    batch_split: Shares = None,
-    simulate: Simulate = False,
+    batch: BatchFlag = None,
+    batch_per_worker: BatchPerWorkerFlag = None,
+    compute: ComputeFlag = None,
+    batch_split: BatchSplitFlag = None,
+    simulate: SimulateFlag = False,
     out: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="Write index.html, curves.svg, map.svg, sweep.json and sweep.csv there."),
     ] = None,
-    as_json: Json = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Vary one or two parameters, and show which strategy wins where and at which value that changes.
 
     Exit code 1 if some point could not be predicted for any strategy, 2 if the request is invalid.
     """
-    from geartrain.api.sweep import prepared
+    from geartrain.api.sweep import prepare_sweep
     from geartrain.cli.commands.sweep import sweep as run_sweep
 
-    asked = prepared(
+    prepared_sweep = prepare_sweep(
         vary,
         workload=workload,
         task=task,
@@ -69,7 +78,7 @@ def sweep(
         batch=batch,
         batch_per_worker=batch_per_worker,
         compute=compute,
-        shares=batch_split,
+        batch_split=batch_split,
         simulated=simulate,
     )
-    raise typer.Exit(run_sweep(asked, out, as_json))
+    raise typer.Exit(run_sweep(prepared_sweep, out, as_json))

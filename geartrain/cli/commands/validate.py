@@ -1,4 +1,4 @@
-"""`geartrain validate`: how far predictions can be believed, section by section."""
+"""Implements `geartrain validate`, which measures the accuracy of predictions."""
 
 from __future__ import annotations
 
@@ -6,27 +6,34 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.analysis.validation.cells import CELLS
-from geartrain.analysis.validation.grid import FOLDER, GRID_FILE, cases, load_grids
+from geartrain.analysis.validation.case_runner import CELLS_DIR
+from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, list_cases, load_grids
 from geartrain.analysis.validation.network import check_network
 from geartrain.analysis.validation.published import check_published
-from geartrain.analysis.validation.runs import not_possible, run_cases, runs_section
-from geartrain.analysis.validation.section import Section
+from geartrain.analysis.validation.runs import run_cases, runs_section, unavailable_section
+from geartrain.analysis.validation.section import ValidationSection
 from geartrain.analysis.validation.table import print_section, validation_json
-from geartrain.cli.output import kept, print_json, results, tell, told, writing_to
-from geartrain.common.errors import ConfigurationError, UnknownName
-from geartrain.common.write import write_together
-from geartrain.perf.trace.files import readable
+from geartrain.cli.output import (
+    locked_output_folder,
+    print_json,
+    print_notes,
+    stderr_progress,
+    stdout_console,
+    try_write,
+)
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.write import write_files_atomically
+from geartrain.perf.trace.files import pretty_json
 
 NETWORK, PUBLISHED = "network", "published"
 ENGINES = ("emulated", "real")
 SECTIONS = (NETWORK, PUBLISHED, *ENGINES)
-RESULT = "validation.json"
+RESULT_FILE = "validation.json"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asked:
-    """What stood on the command line."""
+class ValidateOptions:
+    """The command-line options of `geartrain validate`."""
 
     quick: bool
     only: str | None
@@ -35,82 +42,85 @@ class Asked:
     resume: Path | None
 
 
-def validate(asked: Asked, as_json: bool) -> int:
-    """Check what was asked for, print it, keep it.
+def validate(options: ValidateOptions, as_json: bool) -> int:
+    """Run, print and optionally save the selected validations.
 
-    0: all reached, 1: something missed, 2: nothing could be checked, 130 after Ctrl-C.
+    Returns:
+        The exit code: 0 if all targets are met, 1 if one is missed, 2 if nothing could be checked, 130 after Ctrl-C.
     """
-    if asked.out and asked.resume and asked.out.resolve() != asked.resume.resolve():
+    if options.out and options.resume and options.out.resolve() != options.resume.resolve():
         raise ConfigurationError(
-            f"--out {asked.out} and --resume {asked.resume} are two folders; give --resume alone to continue there"
+            f"--out {options.out} and --resume {options.resume} are two folders; give --resume alone to continue there"
         )
-    if asked.resume and not any((asked.resume / name).exists() for name in (RESULT, CELLS)):
-        raise ConfigurationError(f"there is no validation to resume in {str(asked.resume)!r}; begin one with --out")
-    out = asked.resume or asked.out
-    with writing_to(out):
-        return _validate(asked, out, as_json)
+    if options.resume and not any((options.resume / name).exists() for name in (RESULT_FILE, CELLS_DIR)):
+        raise ConfigurationError(f"there is no validation to resume in {str(options.resume)!r}; begin one with --out")
+    out = options.resume or options.out
+    with locked_output_folder(out):
+        return _validate(options, out, as_json)
 
 
-def _validate(asked: Asked, out: Path | None, as_json: bool) -> int:
-    sections, interrupted = _check(asked, out, _Show(as_json))
+def _validate(options: ValidateOptions, out: Path | None, as_json: bool) -> int:
+    sections, interrupted = _run_sections(options, out, _SectionPrinter(as_json))
     if as_json:
-        print_json(validation_json(sections, quick=asked.quick))
-    complete = True
+        print_json(validation_json(sections, quick=options.quick))
+    write_ok = True
     if out is not None:
-        content = readable(validation_json(sections, quick=asked.quick))
-        complete = kept(lambda: write_together({out / RESULT: content}))
-        tell(f"results: {out / RESULT}" if complete else "the results above were not kept")
+        content = pretty_json(validation_json(sections, quick=options.quick))
+        write_ok = try_write(lambda: write_files_atomically({out / RESULT_FILE: content}))
+        print_notes(f"results: {out / RESULT_FILE}" if write_ok else "the results above were not kept")
     if interrupted:
         return 130
     if not any(section.rows for section in sections.values()):
-        tell("nothing was checked")
+        print_notes("nothing was checked")
         return 2
     missed = sum(section.missed for section in sections.values())
-    known = sum(section.known for section in sections.values())
-    tell(f"missed: {missed} new, {known} known" if known else f"missed: {missed}")
-    return 1 if missed or not complete else 0
+    known_misses = sum(section.known_misses for section in sections.values())
+    print_notes(f"missed: {missed} new, {known_misses} known" if known_misses else f"missed: {missed}")
+    return 1 if missed or not write_ok else 0
 
 
 @dataclass(frozen=True)
-class _Show:
-    """Prints sections as they come, unless JSON shall stand alone on standard output."""
+class _SectionPrinter:
+    """Prints each section as it finishes, unless stdout is reserved for JSON."""
 
     as_json: bool
 
-    def __call__(self, section: Section) -> Section:
+    def __call__(self, section: ValidationSection) -> ValidationSection:
         if not self.as_json:
-            print_section(results(), section)
+            print_section(stdout_console(), section)
         return section
 
 
-def _check(asked: Asked, out: Path | None, show: _Show) -> tuple[dict[str, Section], bool]:
-    """The sections by name, what takes seconds first; and whether the user stopped it."""
-    names, papers = chosen(asked.only)
-    files = asked.files or FOLDER
-    file = load_grids(files / GRID_FILE) if set(names) & set(ENGINES) else None
-    sections: dict[str, Section] = {}
+def _run_sections(
+    options: ValidateOptions, out: Path | None, show: _SectionPrinter
+) -> tuple[dict[str, ValidationSection], bool]:
+    """Run the selected sections, fastest first. Return them by name, and whether the user interrupted."""
+    names, papers = parse_only_flag(options.only)
+    files = options.files or STUDIES_DIR
+    grids = load_grids(files / GRID_FILE) if set(names) & set(ENGINES) else None
+    sections: dict[str, ValidationSection] = {}
     if PUBLISHED in names:
-        sections[PUBLISHED] = _published(files, papers, _whole(asked.only), show)
+        sections[PUBLISHED] = _run_published_section(files, papers, _selects_all_papers(options.only), show)
     if NETWORK in names:
-        sections[NETWORK] = show(check_network(asked.quick))
+        sections[NETWORK] = show(check_network(options.quick))
     for engine in ENGINES:
-        if file is None or engine not in names:
+        if grids is None or engine not in names:
             continue
-        found = cases(file, engine, asked.quick)
-        section = not_possible(engine)
+        engine_cases = list_cases(grids, engine, options.quick)
+        section = unavailable_section(engine)
         interrupted = False
         if section is None:
-            with told(len(found)) as progress:
-                runs = run_cases(found, out, asked.resume is not None, progress)
-            section, interrupted = runs_section(engine, file, runs.outcomes), runs.interrupted
+            with stderr_progress(len(engine_cases)) as progress:
+                runs = run_cases(engine_cases, out, options.resume is not None, progress)
+            section, interrupted = runs_section(engine, grids, runs.outcomes), runs.interrupted
         sections[engine] = show(section)
         if interrupted:
             return sections, True
     return sections, False
 
 
-def chosen(only: str | None) -> tuple[Sequence[str], Sequence[str]]:
-    """The sections to go through, and the papers of which figures are checked (none: all)."""
+def parse_only_flag(only: str | None) -> tuple[Sequence[str], Sequence[str]]:
+    """Return the sections and papers that `--only` selects. No papers means all of them."""
     if only is None:
         return SECTIONS, ()
     names = [name.strip() for name in only.split(",")]
@@ -121,13 +131,15 @@ def chosen(only: str | None) -> tuple[Sequence[str], Sequence[str]]:
     return sections, papers
 
 
-def _whole(only: str | None) -> bool:
-    """Whether all papers were asked for by the section's name, whatever papers stand beside it."""
+def _selects_all_papers(only: str | None) -> bool:
+    """Return whether `--only` names the "published" section, which selects every paper."""
     return only is not None and PUBLISHED in (name.strip() for name in only.split(","))
 
 
-def _published(files: Path, papers: Sequence[str], whole: bool, show: _Show) -> Section:
+def _run_published_section(
+    files: Path, papers: Sequence[str], all_papers: bool, show: _SectionPrinter
+) -> ValidationSection:
     try:
-        return show(check_published(files, papers, whole))
-    except UnknownName as error:
-        raise UnknownName("section, or paper with figures,", error.given, [*SECTIONS, *error.known]) from error
+        return show(check_published(files, papers, all_papers))
+    except UnknownNameError as error:
+        raise UnknownNameError("section, or paper with figures,", error.given, [*SECTIONS, *error.known]) from error

@@ -1,9 +1,10 @@
-"""What our own code needs of `torch.compile`, private names included; checked against PyTorch 2.12 to 2.14.
+"""Hooks into `torch.compile`, including private APIs. Checked against PyTorch 2.12 to 2.14.
 
-* `never_compiled`, `leave_package`: groups, clocks and dispatch modes in Python run in the middle of compiled code,
-  which must not look into them.
-* `compiler_changes`: when something compiles, and which kernels compiled code runs. Dispatch modes see the operations
-  that stay calls of PyTorch's library, matrix products above all, but not those that are fused into new kernels.
+`disable_compile` and `disable_compile_for_package` keep Dynamo from tracing our process groups, clocks and dispatch
+modes, which are called from compiled code.
+
+`compiler_patches` reports compilation and the execution of fused kernels. Dispatch modes see library calls such as
+matmuls, but not fused operations.
 """
 
 from __future__ import annotations
@@ -20,81 +21,86 @@ from typing import Any, TypeVar
 from torch._C._dynamo import eval_frame
 from torch.utils._python_dispatch import _disable_current_modes
 
-Named = TypeVar("Named", bound=Callable[..., Any])
+CallableT = TypeVar("CallableT", bound=Callable[..., Any])
 
 
-def never_compiled(named: Named) -> Named:
-    """Let compilers leave a function, or all functions of a class, and all that these call, as they are."""
-    for function in list(vars(named).values()) if isinstance(named, type) else [named]:
+def disable_compile(target: CallableT) -> CallableT:
+    """Decorator that makes `torch.compile` skip a function, or all methods of a class, and their callees."""
+    for function in list(vars(target).values()) if isinstance(target, type) else [target]:
         if isinstance(function, FunctionType):
-            _leave(function.__code__)
-            known: Any = function
-            known._torchdynamo_disable = True  # said of it where compiled code calls it by name
-    return named
+            _skip_code(function.__code__)
+            untyped: Any = function
+            untyped._torchdynamo_disable = True  # checked when compiled code calls the function by name
+    return target
 
 
-def leave_package(name: str) -> None:
-    """Let compilers leave all functions of a package's loaded modules, and all that these call, as they are."""
-    modules = [module for known, module in list(sys.modules.items()) if f"{known}.".startswith(f"{name}.")]
+def disable_compile_for_package(name: str) -> None:
+    """Make `torch.compile` skip all functions in a package's imported modules, and their callees."""
+    modules = [module for module_name, module in list(sys.modules.items()) if f"{module_name}.".startswith(f"{name}.")]
     for module in modules:
         for value in list(vars(module).values()):
             if getattr(value, "__module__", None) == module.__name__:
                 for function in list(vars(value).values()) if isinstance(value, type) else [value]:
                     inner = getattr(function, "__func__", None) or getattr(function, "fget", None) or function
                     if isinstance(inner, FunctionType):
-                        _leave(inner.__code__)
+                        _skip_code(inner.__code__)
 
 
-def _leave(code: CodeType) -> None:
-    """Also the functions that are made inside."""
+def _skip_code(code: CodeType) -> None:
+    """Make Dynamo skip a code object and the functions nested in it."""
     actions: Any = eval_frame._FrameAction
     eval_frame.set_code_exec_strategy(code, eval_frame._FrameExecStrategy(actions.SKIP, actions.SKIP))
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            _leave(constant)
+            _skip_code(constant)
 
 
 @dataclass(frozen=True, slots=True)
-class Parameter:
-    """A tensor that a fused kernel gets.
+class KernelParameter:
+    """A tensor argument of a fused kernel.
 
     Attributes:
-        position: among its arguments.
-        reads, writes: what the kernel does to it.
-        looked_up: only at places that numbers of another tensor name, as the table of an embedding.
+        position: Index in the argument list.
+        reads, writes: Whether the kernel reads or writes the tensor.
+        indirectly_indexed: Whether it is accessed only through indices from another tensor, like an embedding table.
     """
 
     position: int
     reads: bool
     writes: bool
-    looked_up: bool
+    indirectly_indexed: bool
 
 
-Ran = Callable[[Sequence[Parameter], Sequence[Any]], None]
-"""Told of a kernel that has run: its parameters and its arguments."""
+KernelCallback = Callable[[Sequence[KernelParameter], Sequence[Any]], None]
+"""Called after a fused kernel has run, with its parameter descriptions and arguments."""
 
-Change = Callable[[Any], None]
-"""Changes a module of PyTorch for the rest of the process; to be called once that is loaded."""
+ModulePatch = Callable[[Any], None]
+"""Patches a PyTorch module for the rest of the process. Call it once the module is imported."""
 
 
-def compiler_changes(context: Callable[[], AbstractContextManager[None]], ran: Ran) -> dict[str, Change]:
-    """What lets somebody follow a compiler, by the name of the module that it changes.
+def compiler_patches(
+    context: Callable[[], AbstractContextManager[None]], on_kernel: KernelCallback
+) -> dict[str, ModulePatch]:
+    """Return the patches needed to observe `torch.compile`, keyed by the name of the module to patch.
 
     Args:
-        context: all that compiles runs in one of these.
-        ran: told of every kernel into which operations were fused, when it has run.
+        context: Creates a context manager that is entered around each compilation.
+        on_kernel: Called after each run of a fused kernel.
     """
     return {
-        "torch._dynamo.callback": _around_compiling(context),
-        "torch._inductor.config": _alone,
-        "torch._inductor.codecache": _on_kernels(ran),
+        "torch._dynamo.callback": _patch_compile_context(context),
+        "torch._inductor.config": _disable_compile_workers,
+        "torch._inductor.codecache": _patch_kernel_loading(on_kernel),
     }
 
 
-def _around_compiling(context: Callable[[], AbstractContextManager[None]]) -> Change:
-    """Dispatch modes see nothing of it. PyTorch sees to that, but not for modules in DistributedDataParallel."""
+def _patch_compile_context(context: Callable[[], AbstractContextManager[None]]) -> ModulePatch:
+    """Return a patch that compiles inside `context` with dispatch modes disabled.
 
-    def change(module: Any) -> None:
+    PyTorch disables them itself, except for modules in DistributedDataParallel.
+    """
+
+    def patch(module: Any) -> None:
         handler = module.callback_handler
         install = handler.install_callbacks
 
@@ -105,16 +111,16 @@ def _around_compiling(context: Callable[[], AbstractContextManager[None]]) -> Ch
 
         handler.install_callbacks = install_callbacks
 
-    return change
+    return patch
 
 
-def _alone(module: Any) -> None:
-    """Compile without helping processes: other ranks compile beside this one."""
+def _disable_compile_workers(module: Any) -> None:
+    """Disable Inductor's worker processes, since other ranks compile at the same time."""
     module.compile_threads = 1
 
 
-def _on_kernels(ran: Ran) -> Change:
-    def change(module: Any) -> None:
+def _patch_kernel_loading(on_kernel: KernelCallback) -> ModulePatch:
+    def patch(module: Any) -> None:
         cache = module.CppPythonBindingsCodeCache
         load = cache.load_pybinding_async.__func__
 
@@ -122,42 +128,46 @@ def _on_kernels(ran: Ran) -> Change:
             get = load(cls, types, code, *args, **kwargs)
             if cls is not cache:
                 return get
-            parameters = parameters_of(code)
-            return functools.cache(lambda: _told(get(), parameters, ran))
+            parameters = parse_kernel_parameters(code)
+            return functools.cache(lambda: _with_kernel_callback(get(), parameters, on_kernel))
 
         cache.load_pybinding_async = classmethod(load_pybinding_async)
 
-    return change
+    return patch
 
 
-def _told(kernel: Callable[..., None], parameters: Sequence[Parameter], ran: Ran) -> Callable[..., None]:
-    @never_compiled
+def _with_kernel_callback(
+    kernel: Callable[..., None], parameters: Sequence[KernelParameter], on_kernel: KernelCallback
+) -> Callable[..., None]:
+    @disable_compile
     def run(*args: Any) -> None:
         kernel(*args)
-        ran(parameters, args)
+        on_kernel(parameters, args)
 
     return run
 
 
-def parameters_of(code: str) -> list[Parameter]:
-    """The tensors that a kernel gets, read off its C++ code."""
-    declared = re.search(r"\bkernel\(([^)]*)\)", code)
-    found = []
-    for position, text in enumerate(declared[1].split(",") if declared else ()):
+def parse_kernel_parameters(code: str) -> list[KernelParameter]:
+    """Parse the tensor parameters of a fused kernel from its C++ source."""
+    signature = re.search(r"\bkernel\(([^)]*)\)", code)
+    parameters = []
+    for position, text in enumerate(signature[1].split(",") if signature else ()):
         name = text.split()[-1]
         if "*" in text:
-            places = [_first_expression(code[use.end() :]) for use in re.finditer(rf"\b{name}(?:\[| \+ )", code)]
-            looked_up = bool(places) and all(re.search(r"\btmp\d", place) for place in places)
+            index_exprs = [_first_expression(code[use.end() :]) for use in re.finditer(rf"\b{name}(?:\[| \+ )", code)]
+            indirectly_indexed = bool(index_exprs) and all(
+                re.search(r"\btmp\d", index_expr) for index_expr in index_exprs
+            )
             reads = "const" in text.split() or name.startswith("in_out")
-            found.append(Parameter(position, reads, "const" not in text.split(), looked_up))
-    return found
+            parameters.append(KernelParameter(position, reads, "const" not in text.split(), indirectly_indexed))
+    return parameters
 
 
 def _first_expression(code: str) -> str:
-    """The code up to where its first pair of brackets is closed."""
+    """Return `code` up to the end of its first balanced expression."""
     depth = 0
-    for position, sign in enumerate(code):
-        depth += (sign == "(") - (sign == ")")
-        if depth == 0 and sign in ")];,":
+    for position, char in enumerate(code):
+        depth += (char == "(") - (char == ")")
+        if depth == 0 and char in ")];,":
             return code[:position]
     return code

@@ -1,4 +1,4 @@
-"""Who sees operations, what they take from memory, and the autograd engine: start it, look into it, follow its end."""
+"""Access to PyTorch internals for dispatch modes, allocation profiling and the autograd engine."""
 
 from __future__ import annotations
 
@@ -18,41 +18,41 @@ from torch.autograd.function import BackwardCFunction
 from torch.profiler import ProfilerActivity, profile
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from geartrain.common.torch_compat.compiler import never_compiled
+from geartrain.common.torch_compat.compiler import disable_compile
 
-READ_NUMBER: Any = torch.ops.aten._local_scalar_dense.default
-"""What reads a number of a tensor, for which the host waits."""
+TENSOR_ITEM_OP: Any = torch.ops.aten._local_scalar_dense.default
+"""The ATen op behind `Tensor.item()`, which blocks the host."""
 
 SLOW_IMPORTS = ("torch._dynamo",)
-"""What the first step of an optimizer loads (two seconds on a slow core): forked processes should have it already."""
+"""Modules that the first optimizer step imports (two seconds on a slow core). Import them before forking."""
 
 
 class DispatchMode(TorchDispatchMode):
-    """A dispatch mode that is called directly: PyTorch's guard against compilers takes as long as a small operation."""
+    """A `TorchDispatchMode` without PyTorch's Dynamo-disabling wrapper, which costs as much as a small op."""
 
     def __init__(self) -> None:
-        make: Any = super().__init__
-        make()
+        base_init: Any = super().__init__
+        base_init()
 
     def __init_subclass__(cls) -> None:
-        never_compiled(cls)  # in place of that guard
+        disable_compile(cls)  # replaces that wrapper
 
     def hide(self) -> None:
-        """See nothing more in this thread until `show`; for a mode that was entered last."""
-        hidden = torch._C._pop_torch_dispatch_stack(None)
-        assert hidden is self, "another mode was entered inside this one"
+        """Suspend this mode in the current thread until `show` is called. It must be the innermost mode."""
+        popped = torch._C._pop_torch_dispatch_stack(None)
+        assert popped is self, "another mode was entered inside this one"
 
     def show(self) -> None:
-        """See operations again."""
+        """Reactivate this mode after `hide`."""
         torch._C._push_on_torch_dispatch_stack(self)
 
-    def look_into(self, operator: Any, args: Sequence[Any], kwargs: Any) -> Any:
-        """Run an operator that runs functions (`torch.cond`) or computes in Python, and see what is computed."""
+    def run_higher_order_op(self, operator: Any, args: Sequence[Any], kwargs: Any) -> Any:
+        """Run a higher-order operator, such as `torch.cond`, with this mode active for the ops inside it."""
         if operator in (flex_attention, flex_attention_backward):
             with self:
                 return operator.py_kernels[torch._C.DispatchKey.CompositeExplicitAutograd](*args, **kwargs)
 
-        def seen(value: Any) -> Any:
+        def wrap_callable(value: Any) -> Any:
             if not isinstance(value, FunctionType | nn.Module):
                 return value
 
@@ -62,23 +62,23 @@ class DispatchMode(TorchDispatchMode):
 
             return call
 
-        return operator(*map(seen, args), **kwargs)
+        return operator(*map(wrap_callable, args), **kwargs)
 
 
 def without_dispatch() -> AbstractContextManager[None]:
-    """Inside, operations go straight to their kernels: no dispatch mode of this thread sees them."""
+    """Return a context manager that bypasses all dispatch modes in this thread."""
     guard: AbstractContextManager[None] = torch._C._DisableTorchDispatch()
     return guard
 
 
-def allocations(run: Callable[[], object]) -> list[int]:
-    """Bytes that tensor operations of this thread take from the CPU's memory, and below zero give back, in order.
+def record_allocations(run: Callable[[], object]) -> list[int]:
+    """Call `run` and return this thread's CPU tensor allocations in bytes, in order. Frees are negative.
 
-    What was there before is not counted when it is given back.
+    Frees of memory allocated before the call are not included.
     """
-    with profile(activities=[ProfilerActivity.CPU], profile_memory=True, acc_events=True) as taken:
+    with profile(activities=[ProfilerActivity.CPU], profile_memory=True, acc_events=True) as profiler:
         run()
-    kineto: Any = taken.profiler
+    kineto: Any = profiler.profiler
     events = [event for event in kineto.kineto_results.events() if event.name() == "[memory]"]
     return [int(event.nbytes()) for event in sorted(events, key=lambda event: int(event.start_ns()))]
 
@@ -87,26 +87,26 @@ def allocations(run: Callable[[], object]) -> list[int]:
 
 
 def in_backward() -> bool:
-    """Whether the calling thread is in a node of a running backward or a hook of one, not in a callback at its end."""
+    """Return whether this thread is running an autograd node or hook. False in end-of-backward callbacks."""
     return torch._C._current_graph_task_id() != -1 and torch._C._current_autograd_node() is not None
 
 
-def is_composed(name: str) -> bool:
-    """Whether an operation like "aten::linear" is made of others, which are what a device runs."""
+def is_composite_op(name: str) -> bool:
+    """Return whether an op such as "aten::linear" decomposes into other ops before it reaches the device."""
     return bool(torch._C._dispatch_has_kernel_for_dispatch_key(name, "CompositeImplicitAutograd"))
 
 
-def arrived(tensor: Tensor) -> Tensor:
-    """A tensor whose collective has ended; `DTensor` returns some before that, which cannot be sent."""
+def wait_for_async_tensor(tensor: Tensor) -> Tensor:
+    """Wait for `tensor` if it is an `AsyncCollectiveTensor`, which DTensor may return and which cannot be sent."""
     from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
     return tensor.wait() if isinstance(tensor, AsyncCollectiveTensor) else tensor
 
 
-def backward_with(loss: Tensor, gradient: Tensor) -> None:
-    """`loss.backward(gradient)` for a gradient of the loss's shape.
+def run_backward(loss: Tensor, gradient: Tensor) -> None:
+    """Run `loss.backward(gradient)` without checking that the two shapes match.
 
-    PyTorch would load sympy to compare the two shapes, which takes half as long as to load PyTorch itself.
+    PyTorch's check imports sympy, which takes half as long as importing PyTorch itself.
     """
     torch.autograd.graph._engine_run_backward(
         (loss,), (gradient,), False, False, (), allow_unreachable=True, accumulate_grad=True
@@ -114,28 +114,28 @@ def backward_with(loss: Tensor, gradient: Tensor) -> None:
 
 
 def at_end_of_backward(callback: Callable[[], None]) -> None:
-    """Call `callback` when the running backward has done its last node, before callbacks queued later than this."""
+    """Queue `callback` to run when the current backward pass ends. Callbacks run in the order queued."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
-def backward_number() -> int:
-    """A number of the running backward; one that runs inside another has a number of its own."""
+def current_graph_task_id() -> int:
+    """Return the id of the current backward pass. A nested backward pass has its own id."""
     return int(torch._C._current_graph_task_id())
 
 
 def gradient_hooks(parameter: Tensor) -> Sequence[Callable[[Tensor], None]]:
-    """What `register_post_accumulate_grad_hook` has registered, in order."""
+    """Return the hooks registered with `register_post_accumulate_grad_hook`, in order."""
     hooks: Any = parameter._post_accumulate_grad_hooks
     return tuple(hooks.values()) if hooks else ()
 
 
 def managed_by_fsdp(module: Any) -> bool:
-    """Whether FSDP, of either kind, shards the parameters of a module, wrapped itself or as a part of another."""
+    """Return whether FSDP1 or FSDP2 shards this module's parameters, directly or through a parent."""
     return bool(getattr(module, "_is_fsdp_managed_module", False))
 
 
 def in_nested_backward() -> bool:
-    """Whether the running backward was started by an autograd function in Python, as re-entrant checkpoints do."""
+    """Return whether a Python autograd function started this backward pass, as in reentrant checkpointing."""
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_code is BackwardCFunction.apply.__code__:
@@ -144,7 +144,7 @@ def in_nested_backward() -> bool:
     return False
 
 
-def flash_attention_shapes(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) -> Tensor:
-    """What the fused attention of CUDA devices returns for tensors on the meta device; autograd knows its backward."""
+def meta_flash_attention(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) -> Tensor:
+    """Run CUDA's flash attention op on meta tensors and return its differentiable output."""
     out: Tensor = torch.ops.aten._scaled_dot_product_flash_attention(q, k, v, dropout, causal)[0]
     return out

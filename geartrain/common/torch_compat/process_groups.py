@@ -1,4 +1,4 @@
-"""Process groups in Python that PyTorch accepts as its own: all its method names become one kind of value."""
+"""Process groups implemented in Python, which normalize every collective method to a `CollectiveCall`."""
 
 from __future__ import annotations
 
@@ -30,68 +30,68 @@ from torch._ops import OpOverload as OpOverload
 from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.distributed import distributed_c10d
 
-from geartrain.common.torch_compat.compiler import never_compiled
+from geartrain.common.torch_compat.compiler import disable_compile
 
-c10d: Any = distributed_c10d  # its stubs say what does not hold for a group in Python
+c10d: Any = distributed_c10d  # its type stubs are wrong for Python process groups
 
 all_gather_single: Callable[..., Any] = getattr(c10d, "all_gather_single", c10d.all_gather_into_tensor)
-"""`dist.all_gather_single`, as it is called from PyTorch 2.13 on."""
+"""`dist.all_gather_single`, or `all_gather_into_tensor` before PyTorch 2.13."""
 
 reduce_scatter_single: Callable[..., Any] = getattr(c10d, "reduce_scatter_single", c10d.reduce_scatter_tensor)
-"""`dist.reduce_scatter_single`, as it is called from PyTorch 2.13 on."""
+"""`dist.reduce_scatter_single`, or `reduce_scatter_tensor` before PyTorch 2.13."""
 
 
 @dataclass(slots=True)
-class Item:
-    """One tensor's part of a collective: what this rank gives and where what it gets goes.
+class CollectiveBuffers:
+    """This rank's input and output buffers for one tensor of a collective.
 
-    `gives` and `gets` have one entry, or one per group rank where the collective deals different tensors to ranks.
+    Each sequence has one entry, or one per group rank if ranks send or receive different tensors.
     """
 
-    gives: Sequence[Tensor]
-    gets: Sequence[Tensor]
+    inputs: Sequence[Tensor]
+    outputs: Sequence[Tensor]
 
 
 @dataclass(slots=True)
-class Call:
-    """A collective as one rank asks for it, whatever the name of the method it came through.
+class CollectiveCall:
+    """One rank's call to a collective, independent of the `ProcessGroup` method that it came through.
 
     Attributes:
         kind: all_reduce, broadcast, reduce, all_gather, gather, scatter, reduce_scatter, all_to_all or barrier.
-        items: one per tensor; several for a coalesced call.
-        op: reduction, for the kinds that reduce.
-        root: group rank of the root, for the kinds that have one.
-        asynchronous: True when the caller keeps the work to wait for later.
-        take: gets (position of the item, what would be written into its `gets`) where the caller's tensors lie in
-            another process; what it `gives` then are copies, which may be written over.
+        items: Buffers for each tensor. A coalesced call has several.
+        op: The reduction operator, if any.
+        root: Group rank of the root, if any.
+        asynchronous: Whether the caller waits on the work handle later.
+        deliver_outputs: Set if the caller's tensors are in another process. Called with the item index and the results,
+            instead of writing to `outputs`. The `inputs` are then copies and may be overwritten.
     """
 
     kind: str
-    items: list[Item] = field(default_factory=list)
+    items: list[CollectiveBuffers] = field(default_factory=list)
     op: Any = None
     root: int = 0
     asynchronous: bool = False
-    take: Callable[[int, Sequence[Tensor]], None] | None = None
+    deliver_outputs: Callable[[int, Sequence[Tensor]], None] | None = None
 
 
-Forward = Callable[[dist.ProcessGroup], dist.Work]
-"""Makes the same call on another process group."""
+ForwardCall = Callable[[dist.ProcessGroup], dist.Work]
+"""A function that issues the same collective on another process group."""
 
 
-class Alike(list[Tensor]):
-    """One tensor without numbers that stands for as many parts as there are entries."""
+class RepeatedMetaChunks(list[Tensor]):
+    """A list of equal-sized chunks in which every entry is the same meta tensor."""
 
 
 def _flat_chunks(tensor: Tensor, count: int) -> list[Tensor]:
     if tensor.is_meta and tensor.numel() % count == 0:
-        return Alike([_without_numbers(tensor.numel() // count, tensor.dtype)] * count)
+        return RepeatedMetaChunks([_cached_meta_tensor(tensor.numel() // count, tensor.dtype)] * count)
     flat = _flat(tensor)
     return list(flat.chunk(count)) if tensor.numel() else [flat] * count
 
 
 @lru_cache(maxsize=1 << 12)
-def _without_numbers(numel: int, dtype: torch.dtype) -> Tensor:
-    """Nothing is written into it, so a thousand ranks can share it, each for a thousand parts."""
+def _cached_meta_tensor(numel: int, dtype: torch.dtype) -> Tensor:
+    """Return a cached meta tensor. It has no data, so all ranks and chunks can share it."""
     return torch.empty(numel, dtype=dtype, device="meta")
 
 
@@ -103,34 +103,34 @@ def _split(tensor: Tensor, sizes: Sequence[int] | None, count: int) -> list[Tens
     return list(tensor.split(list(sizes))) if sizes else list(tensor.chunk(count))
 
 
-@never_compiled
-class PythonGroup(dist.ProcessGroup):
-    """A process group whose operations are Python: subclasses give `launch`, `post_send` and `post_recv`."""
+@disable_compile
+class PythonProcessGroup(dist.ProcessGroup):
+    """Base class for Python process groups. Subclasses implement `launch`, `post_send` and `post_recv`."""
 
     def __init__(self, group_rank: int, group_size: int) -> None:
         initialise: Any = super().__init__
         initialise(group_rank, group_size)  # the form without a store, for groups in Python
         self.group_rank, self.group_size = group_rank, group_size
-        self.given_name, self._num_launched = "", 0
-        self._batch: list[dist.Work] | None = None
+        self.registered_name, self._num_launched = "", 0
+        self._coalesced_works: list[dist.Work] | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Count what is launched, as PyTorch's own groups do; compilers keep out."""
+        """Make the subclass count its collectives, as PyTorch's groups do, and exclude it from `torch.compile`."""
         super().__init_subclass__(**options)
         if "launch" in vars(cls):
             launch = cls.launch
 
-            def counted(self: PythonGroup, call: Call, forward: Forward) -> dist.Work:
+            def counted(self: PythonProcessGroup, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
                 self._num_launched += 1
-                return self._batched(launch(self, call, forward))
+                return self._track_coalesced(launch(self, call, forward))
 
             cls.launch = counted  # type: ignore[method-assign]
-        never_compiled(cls)
+        disable_compile(cls)
 
-    # --- what a subclass says ---------------------------------------------------------------------------------------
+    # --- implemented by subclasses ---
 
     @abstractmethod
-    def launch(self, call: Call, forward: Forward) -> dist.Work:
+    def launch(self, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
         """Start a collective; must not block."""
 
     @abstractmethod
@@ -140,7 +140,7 @@ class PythonGroup(dist.ProcessGroup):
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
         """Start a receive from a group rank, or from any when `source` is None."""
 
-    # --- what PyTorch asks ------------------------------------------------------------------------------------------
+    # --- ProcessGroup interface ---
 
     def getBackendName(self) -> str:
         return "geartrain"
@@ -153,7 +153,7 @@ class PythonGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> Any:
-        return self.given_name or str(c10d._world.pg_names[self])
+        return self.registered_name or str(c10d._world.pg_names[self])
 
     @property
     def pg_name(self) -> str:
@@ -166,120 +166,136 @@ class PythonGroup(dist.ProcessGroup):
         return self._num_launched
 
     def allreduce(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _listed(tensors), _options(AllreduceOptions, opts, "reduceOp")
-        call = Call("all_reduce", [Item((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp)
+        tensors, opts = _as_list(tensors), _normalize_options(AllreduceOptions, opts, "reduceOp")
+        call = CollectiveCall(
+            "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
+        )
         return self.launch(call, lambda group: group.allreduce(tensors, opts))
 
     def allreduce_coalesced(self, tensors: Any, opts: Any = None) -> dist.Work:
-        opts = _options(AllreduceCoalescedOptions, opts)
-        call = Call("all_reduce", [Item((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllreduceCoalescedOptions, opts)
+        call = CollectiveCall(
+            "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
+        )
         return self.launch(call, lambda group: group.allreduce_coalesced(tensors, opts))
 
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _listed(tensors), _options(BroadcastOptions, opts, "rootRank")
-        call = Call("broadcast", [Item((t,), (t,)) for t in tensors], root=opts.rootRank, asynchronous=opts.asyncOp)
+        tensors, opts = _as_list(tensors), _normalize_options(BroadcastOptions, opts, "rootRank")
+        call = CollectiveCall(
+            "broadcast", [CollectiveBuffers((t,), (t,)) for t in tensors], root=opts.rootRank, asynchronous=opts.asyncOp
+        )
         return self.launch(call, lambda group: group.broadcast(tensors, opts))
 
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _listed(tensors), _options(ReduceOptions, opts, "rootRank")
+        tensors, opts = _as_list(tensors), _normalize_options(ReduceOptions, opts, "rootRank")
         if op is not None:
             opts.reduceOp = op
-        call = Call(
-            "reduce", [Item((t,), (t,)) for t in tensors], opts.reduceOp, opts.rootRank, asynchronous=opts.asyncOp
+        call = CollectiveCall(
+            "reduce",
+            [CollectiveBuffers((t,), (t,)) for t in tensors],
+            opts.reduceOp,
+            opts.rootRank,
+            asynchronous=opts.asyncOp,
         )
         return self.launch(call, lambda group: group.reduce(tensors, opts))
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         if isinstance(inputs, Tensor):
             outputs, inputs = [outputs], [inputs]
-        opts = _options(AllgatherOptions, opts)
-        items = [Item((given,), got) for got, given in zip(outputs, inputs, strict=True)]
-        call = Call("all_gather", items, asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllgatherOptions, opts)
+        items = [CollectiveBuffers((src,), dst) for dst, src in zip(outputs, inputs, strict=True)]
+        call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather(outputs, inputs, opts))
 
     def allgather_coalesced(self, output_lists: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _options(AllgatherOptions, opts)
-        items = [Item((given,), [got[k] for got in output_lists]) for k, given in enumerate(inputs)]
-        call = Call("all_gather", items, asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllgatherOptions, opts)
+        items = [CollectiveBuffers((src,), [dst[k] for dst in output_lists]) for k, src in enumerate(inputs)]
+        call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather_coalesced(output_lists, inputs, opts))
 
     def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
-        opts = _options(AllgatherOptions, opts)
-        call = Call("all_gather", [self._gather_item(output, input)], asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllgatherOptions, opts)
+        call = CollectiveCall("all_gather", [self._gather_item(output, input)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group._allgather_base(output, input, opts))
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _options(AllgatherOptions, opts)
-        items = [self._gather_item(got, given) for got, given in zip(outputs, inputs, strict=True)]
-        call = Call("all_gather", items, asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllgatherOptions, opts)
+        items = [self._gather_item(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
+        call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather_into_tensor_coalesced(outputs, inputs, opts))
 
     def reduce_scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(outputs, Tensor):
             outputs, input_lists = [outputs], [input_lists]
-        opts = _options(ReduceScatterOptions, opts, "reduceOp")
-        items = [Item(given, (got,)) for got, given in zip(outputs, input_lists, strict=True)]
-        call = Call("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
+        opts = _normalize_options(ReduceScatterOptions, opts, "reduceOp")
+        items = [CollectiveBuffers(src, (dst,)) for dst, src in zip(outputs, input_lists, strict=True)]
+        call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.reduce_scatter(outputs, input_lists, opts))
 
     def reduce_scatter_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
-        opts = _options(ReduceScatterOptions, opts)
-        call = Call("reduce_scatter", [self._scatter_item(output, input)], opts.reduceOp, asynchronous=opts.asyncOp)
+        opts = _normalize_options(ReduceScatterOptions, opts)
+        call = CollectiveCall(
+            "reduce_scatter", [self._scatter_item(output, input)], opts.reduceOp, asynchronous=opts.asyncOp
+        )
         return self.launch(call, lambda group: group._reduce_scatter_base(output, input, opts))
 
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _options(ReduceScatterOptions, opts)
-        items = [self._scatter_item(got, given) for got, given in zip(outputs, inputs, strict=True)]
-        call = Call("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
+        opts = _normalize_options(ReduceScatterOptions, opts)
+        items = [self._scatter_item(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
+        call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.reduce_scatter_tensor_coalesced(outputs, inputs, opts))
 
     def gather(self, output_lists: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(inputs, Tensor):
             output_lists, inputs = ([output_lists] if output_lists else []), [inputs]
-        opts = _options(GatherOptions, opts, "rootRank")
-        gets = output_lists[0] if output_lists else ()
-        call = Call("gather", [Item((inputs[0],), gets)], root=opts.rootRank, asynchronous=opts.asyncOp)
+        opts = _normalize_options(GatherOptions, opts, "rootRank")
+        recv_tensors = output_lists[0] if output_lists else ()
+        call = CollectiveCall(
+            "gather", [CollectiveBuffers((inputs[0],), recv_tensors)], root=opts.rootRank, asynchronous=opts.asyncOp
+        )
         return self.launch(call, lambda group: group.gather(output_lists, inputs, opts))
 
     def scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(outputs, Tensor):
             outputs, input_lists = [outputs], ([input_lists] if input_lists else [])
-        opts = _options(ScatterOptions, opts, "rootRank")
-        gives = input_lists[0] if input_lists else ()
-        call = Call("scatter", [Item(gives, (outputs[0],))], root=opts.rootRank, asynchronous=opts.asyncOp)
+        opts = _normalize_options(ScatterOptions, opts, "rootRank")
+        send_tensors = input_lists[0] if input_lists else ()
+        call = CollectiveCall(
+            "scatter", [CollectiveBuffers(send_tensors, (outputs[0],))], root=opts.rootRank, asynchronous=opts.asyncOp
+        )
         return self.launch(call, lambda group: group.scatter(outputs, input_lists, opts))
 
     def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _options(AllToAllOptions, opts)
-        call = Call("all_to_all", [Item(inputs, outputs)], asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllToAllOptions, opts)
+        call = CollectiveCall("all_to_all", [CollectiveBuffers(inputs, outputs)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.alltoall(outputs, inputs, opts))
 
     def all_to_all_single(
         self, output: Tensor, input: Tensor, output_sizes: Any, input_sizes: Any, opts: Any = None
     ) -> dist.Work:
-        opts = _options(AllToAllOptions, opts)
-        gives = _split(input, input_sizes, self.group_size)
-        gets = _split(output, output_sizes, self.group_size)
-        call = Call("all_to_all", [Item(gives, gets)], asynchronous=opts.asyncOp)
+        opts = _normalize_options(AllToAllOptions, opts)
+        send_tensors = _split(input, input_sizes, self.group_size)
+        recv_tensors = _split(output, output_sizes, self.group_size)
+        call = CollectiveCall("all_to_all", [CollectiveBuffers(send_tensors, recv_tensors)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.alltoall_base(output, input, output_sizes, input_sizes, opts))
 
     def barrier(self, opts: Any = None) -> dist.Work:
-        opts = _options(BarrierOptions, opts)
-        return self.launch(Call("barrier", asynchronous=opts.asyncOp), lambda group: group.barrier(opts))
+        opts = _normalize_options(BarrierOptions, opts)
+        return self.launch(CollectiveCall("barrier", asynchronous=opts.asyncOp), lambda group: group.barrier(opts))
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         self.barrier().wait()
 
     def send(self, tensors: Sequence[Tensor], destination: int, tag: int = 0) -> dist.Work:
-        return self._batched(self.post_send(tensors[0], destination, tag))
+        return self._track_coalesced(self.post_send(tensors[0], destination, tag))
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int = 0) -> dist.Work:
-        return self._batched(self.post_recv(tensors[0], source, tag))
+        return self._track_coalesced(self.post_recv(tensors[0], source, tag))
 
     def recv_anysource(self, tensors: Sequence[Tensor], tag: int = 0) -> dist.Work:
-        return self._batched(self.post_recv(tensors[0], None, tag))
+        return self._track_coalesced(self.post_recv(tensors[0], None, tag))
 
-    # From PyTorch 2.14 on, `batch_isend_irecv` asks groups in Python, too, whether their backend has batches.
+    # Since PyTorch 2.14, `batch_isend_irecv` also asks Python groups whether their backend supports coalescing.
 
     supports_splitting = False
 
@@ -287,41 +303,41 @@ class PythonGroup(dist.ProcessGroup):
         return self
 
     def _start_coalescing(self, device: torch.device) -> None:
-        """What follows is waited for together; it begins one by one."""
-        self._batch = []
+        """Collect the following operations into one work handle. They still start individually."""
+        self._coalesced_works = []
 
     def _end_coalescing(self, device: torch.device) -> dist.Work:
-        batch, self._batch = self._batch or [], None
-        return _Batch(batch)
+        batch, self._coalesced_works = self._coalesced_works or [], None
+        return _CoalescedWork(batch)
 
-    def _batched(self, work: dist.Work) -> dist.Work:
-        if self._batch is not None:
-            self._batch.append(work)
+    def _track_coalesced(self, work: dist.Work) -> dist.Work:
+        if self._coalesced_works is not None:
+            self._coalesced_works.append(work)
         return work
 
-    # The names under which older callers, C++ among them, ask for the same; groups of all releases have them.
+    # Older method names, still used by C++ callers and present in every release.
     _allgather_base: Any = all_gather_single
     _reduce_scatter_base: Any = reduce_scatter_single
     allgather_into_tensor_coalesced: Any = all_gather_single_coalesced
     reduce_scatter_tensor_coalesced: Any = reduce_scatter_single_coalesced
     alltoall_base: Any = all_to_all_single
 
-    def _gather_item(self, output: Tensor, given: Tensor) -> Item:
-        return Item((_flat(given),), _flat_chunks(output, self.group_size))
+    def _gather_item(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
+        return CollectiveBuffers((_flat(src),), _flat_chunks(output, self.group_size))
 
-    def _scatter_item(self, output: Tensor, given: Tensor) -> Item:
-        return Item(_flat_chunks(given, self.group_size), (_flat(output),))
+    def _scatter_item(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
+        return CollectiveBuffers(_flat_chunks(src, self.group_size), (_flat(output),))
 
 
-class ForwardingGroup(PythonGroup):
-    """A Python group on top of another one, which answers what is asked of the group itself."""
+class ForwardingGroup(PythonProcessGroup):
+    """A Python process group that wraps another group and delegates backend queries to it."""
 
     def __init__(self, inner: dist.ProcessGroup) -> None:
         super().__init__(inner.rank(), inner.size())
         self.inner = inner
 
     def close(self) -> None:
-        """Let go of the other group. With the last hold on a gloo group its connections close, which others notice."""
+        """Release the inner group. Dropping the last reference to a Gloo group disconnects its peers."""
         del self.inner
 
     def shutdown(self) -> None:
@@ -341,8 +357,8 @@ class ForwardingGroup(PythonGroup):
         return self.inner._get_backend(device)
 
 
-class _Batch(dist.Work):
-    """Several works as one."""
+class _CoalescedWork(dist.Work):
+    """A work handle that waits for several others."""
 
     def __init__(self, works: Sequence[dist.Work]) -> None:
         super().__init__()
@@ -355,27 +371,27 @@ class _Batch(dist.Work):
         return all([work.is_completed() for work in self._works])
 
 
-def source_of(work: dist.Work) -> int:
-    """The group rank that a finished receive came from."""
+def recv_source_rank(work: dist.Work) -> int:
+    """Return the sender's group rank for a completed receive."""
     return int(work._source_rank())
 
 
-def _listed(tensors: Any) -> list[Tensor]:
+def _as_list(tensors: Any) -> list[Tensor]:
     return [tensors] if isinstance(tensors, Tensor) else list(tensors)
 
 
-def _options(kind: type[Any], given: Any, bare: str = "") -> Any:
-    """Options as given, or made from nothing, from a timeout, or from the bare reduction or root that `bare` names."""
-    if given is not None and not isinstance(given, (timedelta, int, ReduceOp, ReduceOp.RedOpType)):
-        return given
-    options: Any = kind()
-    if bare and given is not None:
-        setattr(options, bare, given)
+def _normalize_options(options_cls: type[Any], value: Any, field_name: str = "") -> Any:
+    """Return `value` if it is an options object. Otherwise create one, storing `value` in `field_name` if given."""
+    if value is not None and not isinstance(value, (timedelta, int, ReduceOp, ReduceOp.RedOpType)):
+        return value
+    options: Any = options_cls()
+    if field_name and value is not None:
+        setattr(options, field_name, value)
     return options
 
 
 def reduce_op_name(op: Any) -> str:
-    """`sum`, `avg`, `product`, `min`, `max`, `band`, `bor`, `bxor` or `premul_sum`."""
+    """Return a reduce op's name: `sum`, `avg`, `product`, `min`, `max`, `band`, `bor`, `bxor` or `premul_sum`."""
     kind = getattr(op, "op", op)
     name = _REDUCE_NAMES.get(kind)
     if name is None:

@@ -1,4 +1,4 @@
-"""The tables in which PyTorch keeps its groups, one per process or thread, and what enters groups into them."""
+"""Manages PyTorch's process group tables (`c10d._world`), per process or per thread."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from torch.distributed import distributed_c10d
 from torch.distributed.distributed_c10d import BackendConfig
 from torch.distributed.rendezvous import _rendezvous_handlers
 
-from geartrain.common.torch_compat.process_groups import PythonGroup
+from geartrain.common.torch_compat.process_groups import PythonProcessGroup
 
-# The stubs of these two lack names, and say of others what does not hold for a group in Python.
+# The type stubs of these modules are incomplete, and wrong for Python process groups.
 c10d: Any = distributed_c10d
 core: Any = _stubs
 
 DEFAULT_TIMEOUT = timedelta(days=365)
-"""Of groups made here: a service waits for the whole run to be told that it ends. Lost ranks are noticed elsewhere."""
+"""Timeout of groups created here. Services may block for a whole run; lost ranks are detected elsewhere."""
 
 
-class _Counted(dict[Any, str]):
-    """The names of a rank's groups; counts changes, for the rank's other threads to see."""
+class _ChangeCountingDict(dict[Any, str]):
+    """A dict of group names that counts its modifications, so that the rank's other threads can detect them."""
 
     changes = 0
 
@@ -63,7 +63,7 @@ class WorldTable:
         self.default_pg: dist.ProcessGroup | None = None
         self.group_count = 0
         self.pg_map: dict[Any, Any] = {}
-        self.pg_names = _Counted()
+        self.pg_names = _ChangeCountingDict()
         self.pg_group_ranks: dict[Any, dict[int, int]] = {}
         self.pg_backend_config: dict[Any, str] = {}
         self.tags_to_pg: dict[str, list[Any]] = {}
@@ -73,7 +73,7 @@ class WorldTable:
 
 
 class _WorldPerThread:
-    """Stands where PyTorch keeps its table; looks up the one of the calling thread, else the process's own."""
+    """Replacement for `c10d._world` that forwards to the calling thread's table, or else the process's."""
 
     def __init__(self, fallback: Any) -> None:
         object.__setattr__(self, "_fallback", fallback)
@@ -93,25 +93,25 @@ class _WorldPerThread:
         return []
 
 
-def new_world() -> None:
-    """Forget all groups of this process: a forked one has none of them."""
+def reset_world() -> None:
+    """Discard all process groups of this process, e.g. after a fork."""
     c10d._world = c10d._World()
 
 
 @contextmanager
 def worlds_per_thread() -> Iterator[None]:
-    """While open, threads that called `adopt_world` have a table and registry of groups of their own."""
-    before = c10d._world
+    """Give each thread that calls `set_thread_world` inside this block its own process group table and registry."""
+    previous_world = c10d._world
     core._set_thread_isolation_mode(True)
-    c10d._world = _WorldPerThread(before)
+    c10d._world = _WorldPerThread(previous_world)
     try:
         yield
     finally:
-        c10d._world = before
+        c10d._world = previous_world
         core._set_thread_isolation_mode(False)
 
 
-def adopt_world(table: WorldTable) -> None:
+def set_thread_world(table: WorldTable) -> None:
     """Make `table` the calling thread's, and register its groups by name for this thread. Needs `worlds_per_thread`."""
     local = c10d._world._local
     local.table, local.registered = table, set()
@@ -119,36 +119,38 @@ def adopt_world(table: WorldTable) -> None:
 
 
 def register_groups(table: WorldTable) -> int:
-    """Register the groups of the calling thread's table by name, those that other threads of the rank made too.
+    """Register all groups of `table` by name in this thread, including those that other threads created.
 
-    PyTorch has such a register per thread, and functional collectives look there.
+    Functional collectives look groups up in this per-thread registry.
 
     Returns:
-        `table.pg_names.changes`; while that stays the same, and this thread adds to it by itself, there is nothing new.
+        `table.pg_names.changes`. The registry is up to date until another thread changes this counter.
     """
     local = c10d._world._local
     names = set(table.pg_names.values())
     for name in local.registered | names:
-        core._unregister_process_group(name)  # a name may stand for another group than before
+        core._unregister_process_group(name)  # the name may now refer to a different group
     for group, name in table.pg_names.items():
         core._register_process_group(name, group)
     local.registered = names
     return table.pg_names.changes
 
 
-def leave_world() -> None:
-    """Forget the calling thread's table and names."""
+def clear_thread_world() -> None:
+    """Remove the calling thread's process group table and unregister its groups."""
     local = c10d._world._local
     for name in local.registered | set(local.table.pg_names.values()):
         core._unregister_process_group(name)
     del local.table, local.registered
 
 
-def enter_group(group: PythonGroup | dist.ProcessGroup, name: str, backend: str, ranks: Sequence[int]) -> None:
-    """Enter a group made outside `init_process_group` into the tables, so that `dist.all_reduce(t, group=group)` works.
+def add_group_to_world(
+    group: PythonProcessGroup | dist.ProcessGroup, name: str, backend: str, ranks: Sequence[int]
+) -> None:
+    """Register a manually created group, so that calls like `dist.all_reduce(t, group=group)` accept it.
 
     Args:
-        ranks: the global ranks (as `dist` functions without `group_src`/`group_dst` use them) in group order.
+        ranks: The members' global ranks, in group order.
     """
     world = c10d._world
     world.pg_map[group] = (backend, None)
@@ -157,17 +159,17 @@ def enter_group(group: PythonGroup | dist.ProcessGroup, name: str, backend: str,
     world.pg_backend_config[group] = str(BackendConfig(dist.Backend(backend)))
     world.pg_to_tag[group] = f"user:{name}"
     world.tags_to_pg.setdefault(f"user:{name}", []).append(group)
-    if isinstance(group, PythonGroup):
-        group.given_name = name
+    if isinstance(group, PythonProcessGroup):
+        group.registered_name = name
     else:
-        named: Any = group
-        named._set_group_name(name)
+        untyped_group: Any = group
+        untyped_group._set_group_name(name)
     core._register_process_group(name, group)
 
 
-def enter_default_group(group: dist.ProcessGroup, name: str, backend: str, ranks: Sequence[int], store: Store) -> None:
+def set_default_group(group: dist.ProcessGroup, name: str, backend: str, ranks: Sequence[int], store: Store) -> None:
     """Make a group the default one, as `init_process_group` would; sub-groups made from it share `store`."""
-    enter_group(group, name, backend, ranks)
+    add_group_to_world(group, name, backend, ranks)
     world = c10d._world
     world.pg_map[group] = (backend, store)
     world.default_pg = group
@@ -176,7 +178,7 @@ def enter_default_group(group: dist.ProcessGroup, name: str, backend: str, ranks
 
 @dataclass(frozen=True)
 class GroupRequest:
-    """What PyTorch asks for when a group is made: `ranks` are the global ranks in group order."""
+    """The arguments that PyTorch passes to create a process group. `ranks` are global ranks in group order."""
 
     store: Any
     group_rank: int
@@ -187,7 +189,7 @@ class GroupRequest:
 
 
 def register_backend(name: str, create: Callable[[GroupRequest], dist.ProcessGroup]) -> None:
-    """Let `init_process_group(name)` and `new_group` make groups with `create`; a name's first registration stays."""
+    """Register a backend whose groups are built by `create`. Does nothing if `name` is already registered."""
     if name.upper() not in dist.Backend._plugins:
 
         def make(options: Any, _: Any) -> dist.ProcessGroup:
@@ -195,29 +197,29 @@ def register_backend(name: str, create: Callable[[GroupRequest], dist.ProcessGro
             ranks = tuple(options.global_ranks_in_group) or tuple(range(size))
             request = GroupRequest(options.store, options.group_rank, size, options.timeout, options.group_id, ranks)
             group = create(request)
-            if isinstance(group, PythonGroup):
-                group.given_name = request.name  # `destroy_process_group` asks for it when the tables know it no more
+            if isinstance(group, PythonProcessGroup):
+                group.registered_name = request.name  # `destroy_process_group` reads it after clearing the tables
             return group
 
         dist.Backend.register_backend(name, make, extended_api=True, devices=["cpu", "cuda"])
 
 
-Wrap = Callable[[dist.ProcessGroup, str, tuple[int, ...]], PythonGroup]
-"""(group, its name, its global ranks in group order) -> the group that takes its place."""
+GroupWrapper = Callable[[dist.ProcessGroup, str, tuple[int, ...]], PythonProcessGroup]
+"""A function that takes a group, its name and its global ranks, and returns a replacement group."""
 
 
-def wrap_new_groups(wrap: Wrap) -> None:
-    """Let `init_process_group` and `new_group` of this process, whatever the backend, give what `wrap` makes of it."""
+def wrap_new_groups(wrap: GroupWrapper) -> None:
+    """Apply `wrap` to every group that `init_process_group` and `new_group` create in this process."""
     make = c10d._new_process_group_helper
 
     def make_wrapped(
         size: int, rank: int, ranks: Sequence[int], backend: Any, store: Any, name: str, *rest: Any, **options: Any
     ) -> tuple[Any, Any]:
         group, prefix_store = make(size, rank, ranks, backend, store, name, *rest, **options)
-        if not isinstance(group, dist.ProcessGroup) or isinstance(group, PythonGroup):
+        if not isinstance(group, dist.ProcessGroup) or isinstance(group, PythonProcessGroup):
             return group, prefix_store
         wrapped = wrap(group, name, tuple(ranks) or tuple(range(size)))
-        _take_place(group, wrapped)
+        _replace_group(group, wrapped)
         return wrapped, prefix_store
 
     c10d._new_process_group_helper = make_wrapped
@@ -225,43 +227,51 @@ def wrap_new_groups(wrap: Wrap) -> None:
 
 @contextmanager
 def redirected_groups(backend: str, store: Store, rank: int, world_size: int) -> Iterator[None]:
-    """While open, `init_process_group` and `new_group` make groups of `backend`, whatever backend they ask for.
+    """Make `init_process_group` and `new_group` use `backend`, whichever backend the caller requests.
 
-    Each group is told what was asked for: its `asked_for` is called with the name, or with PyTorch's choice.
+    Each new group's `asked_for` method is called with the requested backend name, or PyTorch's default.
 
     Args:
-        backend: a registered backend.
-        store, rank, world_size: the answer to every rendezvous (env://, tcp://, file://).
+        backend: A registered backend.
+        store, rank, world_size: The result of every rendezvous (env://, tcp://, file://).
     """
     make: Callable[..., tuple[Any, Any]] = c10d._new_process_group_helper
 
     def make_redirected(
-        size: int, rank: int, ranks: Sequence[int], asked: Any, store: Any, name: str, *rest: Any, **options: Any
+        size: int,
+        rank: int,
+        ranks: Sequence[int],
+        requested_backend: Any,
+        store: Any,
+        name: str,
+        *rest: Any,
+        **options: Any,
     ) -> tuple[Any, Any]:
         options["device_id"] = None
         group, prefix_store = make(size, rank, ranks, dist.Backend(backend), store, name, *rest, **options)
         if isinstance(group, dist.ProcessGroup):
-            config = BackendConfig(dist.Backend(asked))
-            c10d._world.pg_map[group] = (asked, prefix_store)
+            config = BackendConfig(dist.Backend(requested_backend))
+            c10d._world.pg_map[group] = (requested_backend, prefix_store)
             c10d._world.pg_backend_config[group] = str(config)
             redirected: Any = group
-            if str(asked) == str(dist.Backend.UNDEFINED):  # PyTorch takes that of the accelerator, else gloo
-                (asked,) = config.get_device_backend_map().values()
-            redirected.asked_for(str(asked))
+            # defaults to the accelerator's backend, else Gloo
+            if str(requested_backend) == str(dist.Backend.UNDEFINED):
+                (requested_backend,) = config.get_device_backend_map().values()
+            redirected.asked_for(str(requested_backend))
         return group, prefix_store
 
     c10d._new_process_group_helper = make_redirected
-    c10d.default_pg_nccl_timeout = timedelta(minutes=10)  # which a build without NCCL lacks
+    c10d.default_pg_nccl_timeout = timedelta(minutes=10)  # missing in builds without NCCL
     try:
-        with rendezvous_at(lambda: store, rank, world_size):
+        with override_rendezvous(lambda: store, rank, world_size):
             yield
     finally:
         c10d._new_process_group_helper = make
 
 
 @contextmanager
-def rendezvous_at(store: Callable[[], Store], rank: int, world_size: int) -> Iterator[None]:
-    """While open, this is the answer to every rendezvous (env://, tcp://, file://)."""
+def override_rendezvous(store: Callable[[], Store], rank: int, world_size: int) -> Iterator[None]:
+    """Make every rendezvous (env://, tcp://, file://) in this block return the given store, rank and size."""
     handlers = dict(_rendezvous_handlers)
     for scheme in handlers:
         _rendezvous_handlers[scheme] = lambda url, *args, **options: iter([(store(), rank, world_size)])
@@ -272,39 +282,39 @@ def rendezvous_at(store: Callable[[], Store], rank: int, world_size: int) -> Ite
 
 
 class ProcessGroupNCCL:
-    """Stands for PyTorch's group of NCCL in a build without it: scripts give its options, which change nothing."""
+    """Stub for PyTorch builds without NCCL, so that scripts can set NCCL options. They have no effect."""
 
     class Options:
-        """Has what scripts set; `config` is that of the communicator."""
+        """Holds the NCCL options that scripts set. `config` stands in for the communicator configuration."""
 
         def __init__(self, is_high_priority_stream: bool = False) -> None:
             self.is_high_priority_stream = is_high_priority_stream
             self.config = SimpleNamespace()
 
 
-def claim_nccl() -> None:
-    """Let this process say that PyTorch was built with NCCL. Whoever asks for such a group must be redirected."""
+def fake_nccl_available() -> None:
+    """Make `dist.is_nccl_available()` return True. Requests for NCCL groups must then be redirected."""
     if not dist.is_nccl_available():
         c10d._NCCL_AVAILABLE = True
         for module in (c10d, dist):
             setattr(module, ProcessGroupNCCL.__name__, ProcessGroupNCCL)
 
 
-def _take_place(group: dist.ProcessGroup, wrapped: PythonGroup) -> None:
+def _replace_group(group: dist.ProcessGroup, wrapped: PythonProcessGroup) -> None:
     world = c10d._world
     name = world.pg_names[group]
     for table in (world.pg_map, world.pg_names, world.pg_backend_config, world.pg_to_tag):
         if group in table:
             table[wrapped] = table.pop(group)
     for tagged in world.tags_to_pg.values():
-        tagged[:] = [wrapped if known is group else known for known in tagged]
-    wrapped.given_name = name
+        tagged[:] = [wrapped if existing is group else existing for existing in tagged]
+    wrapped.registered_name = name
     core._unregister_process_group(name)
     core._register_process_group(name, wrapped)
 
 
 def num_collectives() -> int:
-    """How many collectives this rank has begun, on all groups that count theirs."""
+    """Return the number of collectives that this rank has started, over all groups that count them."""
     total = 0
     for group in list(c10d._world.pg_names):
         try:
@@ -314,35 +324,35 @@ def num_collectives() -> int:
     return total
 
 
-def kill_after(seconds: float, launched: Any) -> None:
-    """Let torchrun's launcher wait so long, and not half a minute, for ranks that SIGTERM does not end.
+def set_torchrun_kill_timeout(seconds: float, process_context: Any) -> None:
+    """Shorten torchrun's 30-second wait for ranks that ignore SIGTERM.
 
     Args:
-        seconds: from the failure of another rank.
-        launched: the launcher's processes.
+        seconds: Time to wait after another rank has failed.
+        process_context: The launcher's process context.
     """
-    processes = launched._pc
+    processes = process_context._pc
     join = processes._join_procs_with_timeout
     processes._join_procs_with_timeout = lambda timeout: join(min(timeout, seconds))
 
 
-def prefixed(store: Any, prefix: str) -> Any:
-    """A part of a store in which keys cannot meet those of other parts."""
+def make_prefix_store(store: Any, prefix: str) -> Any:
+    """Return a view of `store` whose keys are namespaced by `prefix`."""
     return PrefixStore(prefix, store)
 
 
 def default_store() -> Any:
-    """The store of the calling thread's default group."""
+    """Return the store of the calling thread's default process group."""
     return c10d._get_default_store()
 
 
-def store_of_one() -> Any:
-    """A store inside this process."""
+def make_local_store() -> Any:
+    """Return a new in-process key-value store."""
     return HashStore()
 
 
-def gloo_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAULT_TIMEOUT) -> dist.ProcessGroup:
-    """A plain gloo process group on a store of its own, not entered into any table."""
+def make_gloo_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAULT_TIMEOUT) -> dist.ProcessGroup:
+    """Create a Gloo process group on a dedicated store, without registering it with PyTorch."""
     group = dist.ProcessGroup(store, rank, size)
     group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
     backend = dist.ProcessGroupGloo(PrefixStore("cpu/", store), rank, size, timeout=timeout)
@@ -351,9 +361,9 @@ def gloo_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAULT_TI
     return group
 
 
-def nccl_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAULT_TIMEOUT) -> dist.ProcessGroup:
-    """A plain NCCL process group (with gloo for CPU tensors) on a store of its own. Needs CUDA."""
-    group = gloo_group(store, rank, size, timeout)
+def make_nccl_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAULT_TIMEOUT) -> dist.ProcessGroup:
+    """Create an NCCL process group, with Gloo for CPU tensors, on a dedicated store. Requires CUDA."""
+    group = make_gloo_group(store, rank, size, timeout)
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timeout
     backend = dist.ProcessGroupNCCL(PrefixStore("cuda/", store), rank, size, options)

@@ -1,4 +1,4 @@
-"""Code of the user's that runs in geartrain's own process must not end it without a word."""
+"""Prevents user code from silently terminating geartrain's own process."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 
-def exit_status(code: object) -> str:
-    """What `sys.exit(code)` tells the system, in words; a text is an error message."""
+def describe_exit_status(code: object) -> str:
+    """Describe the exit status of `sys.exit(code)`. A non-numeric string is an error message with status 1."""
     text = "0" if code in (None, "", "None") else str(code)
     return f"exit status {text}" if text.lstrip("-").isdigit() else f"exit status 1: {text}"
 
 
 @contextmanager
-def exits_raise(users: Callable[[], bool] | None = None) -> Iterator[None]:
-    """Inside, `os._exit` raises SystemExit, as `sys.exit` does; in processes forked meanwhile it stays what it was.
+def intercept_os_exit(is_user_thread: Callable[[], bool] | None = None) -> Iterator[None]:
+    """Make `os._exit` raise `SystemExit` inside this block. Forked child processes are unaffected.
 
     Args:
-        users: whether the calling thread runs code of the user's; by default, only the one that is here now does.
+        is_user_thread: Returns whether the calling thread runs user code. By default, only the current thread does.
     """
-    leave, process, thread = os._exit, os.getpid(), threading.get_ident()
+    original_exit, pid, thread = os._exit, os.getpid(), threading.get_ident()
 
     def raise_exit(status: int) -> NoReturn:
-        inside = users() if users else threading.get_ident() == thread
-        if os.getpid() != process or not inside:
-            leave(status)
+        in_user_code = is_user_thread() if is_user_thread else threading.get_ident() == thread
+        if os.getpid() != pid or not in_user_code:
+            original_exit(status)
         raise SystemExit(status)
 
     os._exit = raise_exit
     try:
         yield
     finally:
-        os._exit = leave
+        os._exit = original_exit

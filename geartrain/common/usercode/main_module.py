@@ -15,36 +15,36 @@ from geartrain.common.errors import ScriptError
 
 @dataclass(frozen=True)
 class MainModule:
-    """What ranks run.
+    """The script or module that each rank runs as `__main__`.
 
     Args:
-        name: path of a Python file; with `by_name`, a module as after `python -m`.
-        arguments: what it finds in `sys.argv` behind its own name.
-        by_name: see `name`.
+        name: Path of a Python file, or a module name if `is_module` is set.
+        arguments: The values of `sys.argv[1:]`.
+        is_module: Run `name` as `python -m` would.
     """
 
     name: str
     arguments: tuple[str, ...] = ()
-    by_name: bool = False
+    is_module: bool = False
 
     def check(self) -> None:
-        """Raise ScriptError where it cannot be run at all. A module is looked for when it runs: that may import."""
-        if not self.by_name:
-            _compiled(Path(self.name))
+        """Raise `ScriptError` if the script does not compile. Modules are skipped, as finding one may import code."""
+        if not self.is_module:
+            _compile_script(Path(self.name))
 
     def run(self) -> None:
-        """Run it to its end; SystemExit and all else that it raises come through."""
+        """Run the script or module. All exceptions propagate, including `SystemExit`."""
         main: Any = types.ModuleType("__main__")
-        if self.by_name:
+        if self.is_module:
             sys.path.insert(0, "")
-            spec = _found(self.name)
+            spec = _find_runnable_module(self.name)
             loader: Any = spec.loader
             code, path = loader.get_code(spec.name), str(spec.origin)
             main.__spec__, main.__package__, main.__loader__ = spec, spec.parent, loader
         else:
             path = str(Path(self.name).resolve())
             sys.path.insert(0, str(Path(path).parent))
-            code = _compiled(Path(path))
+            code = _compile_script(Path(path))
         main.__file__ = path
         main.__dict__["__builtins__"] = __builtins__
         sys.argv = [path, *self.arguments]
@@ -52,20 +52,20 @@ class MainModule:
         exec(code, main.__dict__)
 
 
-def _compiled(path: Path) -> Any:
+def _compile_script(path: Path) -> Any:
     try:
         return compile(path.read_bytes(), str(path.resolve()), "exec")
     except OSError as error:
         raise ScriptError(f"cannot read {str(path)!r}: {error.strerror}; give the path of a Python script") from error
     except (SyntaxError, ValueError) as error:
-        place = f"{path}:{getattr(error, 'lineno', None) or 1}"
-        raise ScriptError(f"{place}: {getattr(error, 'msg', error)}; the script is not valid Python") from error
+        location = f"{path}:{getattr(error, 'lineno', None) or 1}"
+        raise ScriptError(f"{location}: {getattr(error, 'msg', error)}; the script is not valid Python") from error
     except RecursionError as error:
         raise ScriptError(f"{path}: an expression is too long or nested too deeply for Python; split it") from error
 
 
-def _found(name: str) -> ModuleSpec:
-    """A module that can run: itself, or `__main__` of a package."""
+def _find_runnable_module(name: str) -> ModuleSpec:
+    """Return the spec of module `name`, or of its `__main__` if it is a package."""
     try:
         spec = importlib.util.find_spec(name)
         if spec is not None and spec.submodule_search_locations is not None:

@@ -1,6 +1,6 @@
-"""Where a thread stands in the user's own program: not in PyTorch, Python, an installed package or geartrain.
+"""Finds user code on the call stack, skipping Python, PyTorch, installed packages and geartrain.
 
-What a user's own file raises is told with its line; see `users_code`.
+Errors in user code are reported with their source line; see `report_user_errors`.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ import torch
 
 from geartrain.common.errors import GeartrainError, TaskError
 
-Place = tuple[str, int, str]
-"""File, line, function."""
+SourceLocation = tuple[str, int, str]
+"""A `(filename, line number, function name)` tuple."""
 
-_OURS = str(Path(__file__).resolve().parents[2]) + os.sep
-_MACHINERY = tuple(
-    _OURS + os.path.join(*part)
+_PACKAGE_DIR = str(Path(__file__).resolve().parents[2]) + os.sep
+_RUNTIME_PATHS = tuple(
+    _PACKAGE_DIR + os.path.join(*part)
     for part in (("engines", ""), ("common", "torch_compat", ""), ("training", "core", "context.py"))
 )
-_UNSHARED = 3
-"""References to a function's variables that only its frame and whoever looks have."""
-_BEGINNINGS: set[CodeType] = set()
-_LIBRARIES = (
-    _OURS,
+_UNSHARED_LOCALS_REFCOUNT = 3
+"""Reference count of an `f_locals` dict that only its frame and the inspecting code hold."""
+_ENTRY_POINTS: set[CodeType] = set()
+_LIBRARY_DIRS = (
+    _PACKAGE_DIR,
     str(Path(torch.__file__ or "").resolve().parent) + os.sep,
     *(str(Path(sysconfig.get_path(name)).resolve()) + os.sep for name in ("stdlib", "purelib", "platlib")),
 )
@@ -44,118 +44,124 @@ def _resolved(filename: str) -> str:
     return filename if filename.startswith("<") else str(Path(filename).resolve())
 
 
-def is_users(filename: str) -> bool:
-    """Whether a file is the user's own."""
+def is_user_file(filename: str) -> bool:
+    """Return whether a file is user code rather than part of Python or an installed package."""
     name = _resolved(filename)
-    return not name.startswith("<") and not name.startswith(_LIBRARIES)
+    return not name.startswith("<") and not name.startswith(_LIBRARY_DIRS)
 
 
-def is_ours(filename: str) -> bool:
-    """Whether a file belongs to this package."""
-    return _resolved(filename).startswith(_OURS)
+def is_geartrain_file(filename: str) -> bool:
+    """Return whether a file belongs to geartrain."""
+    return _resolved(filename).startswith(_PACKAGE_DIR)
 
 
-def program_begins_in(function: Callable[..., object]) -> None:
-    """What stands outside a call of this function is no part of the user's program: it is what started it."""
-    _BEGINNINGS.add(function.__code__)
+def register_entry_point(function: Callable[..., object]) -> None:
+    """Stop stack walks at `function`: it and its callers only launch the user's program."""
+    _ENTRY_POINTS.add(function.__code__)
 
 
-def places(frame: FrameType | None) -> Sequence[Place]:
-    """The user's own places from a frame outwards, innermost last; where there are none, see `_innermost_of_ours`."""
-    found: list[Place] = []
-    while frame is not None and frame.f_code not in _BEGINNINGS:
-        found.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
+def user_stack(frame: FrameType | None) -> Sequence[SourceLocation]:
+    """Return the user-code locations on the stack, innermost last, or one geartrain location if there are none."""
+    locations: list[SourceLocation] = []
+    while frame is not None and frame.f_code not in _ENTRY_POINTS:
+        locations.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
         frame = frame.f_back
-    return _users(found[::-1])
+    return _filter_user_locations(locations[::-1])
 
 
-def whole_numbers(frame: FrameType | None, most: int = 32) -> dict[str, int]:
-    """The whole numbers that the innermost function of the user's program knows by name, loop counters among them."""
-    while frame is not None and frame.f_code not in _BEGINNINGS:
-        if is_users(frame.f_code.co_filename):
-            found = [(name, value) for name, value in variables(frame) if type(value) is int]
-            return dict(found[:most])
+def user_int_locals(frame: FrameType | None, max_count: int = 32) -> dict[str, int]:
+    """Return the integer variables, such as loop counters, of the innermost user frame."""
+    while frame is not None and frame.f_code not in _ENTRY_POINTS:
+        if is_user_file(frame.f_code.co_filename):
+            int_locals = [(name, value) for name, value in frame_variables(frame) if type(value) is int]
+            return dict(int_locals[:max_count])
         frame = frame.f_back
     return {}
 
 
-def is_function(frame: FrameType) -> bool:
-    """Whether the frame's variables are those of a function, not of a module, a class or code that is evaluated."""
+def is_function_frame(frame: FrameType) -> bool:
+    """Return whether `frame` belongs to a function rather than a module, a class body or evaluated code."""
     return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
 
 
-def variables(frame: FrameType) -> list[tuple[str, object]]:
-    """Names and values of a frame's variables, none of which lives longer because somebody looked."""
-    known = frame.f_locals
-    found = list(known.items())
-    # Until Python 3.12 a function's are a copy that stays with the frame; later ones are a view, and nothing stays.
-    if is_function(frame) and isinstance(known, dict) and sys.getrefcount(known) <= _UNSHARED:
-        known.clear()
-    return found
+def frame_variables(frame: FrameType) -> list[tuple[str, object]]:
+    """Return a frame's variables as `(name, value)` pairs, without extending the lifetime of the values."""
+    frame_locals = frame.f_locals
+    items = list(frame_locals.items())
+    # Up to Python 3.12, `f_locals` is a snapshot that the frame keeps alive. In later versions it is a view.
+    if (
+        is_function_frame(frame)
+        and isinstance(frame_locals, dict)
+        and sys.getrefcount(frame_locals) <= _UNSHARED_LOCALS_REFCOUNT
+    ):
+        frame_locals.clear()
+    return items
 
 
 def called_from(frame: FrameType | None, *names: str) -> bool:
-    """Whether a function of these last parts of a path (folders, file) is among the callers."""
-    ending = os.sep.join(("", *names))
+    """Return whether any frame on the stack is in a file whose path ends with the components `names`."""
+    suffix = os.sep.join(("", *names))
     while frame is not None:
-        if frame.f_code.co_filename.endswith(ending):
+        if frame.f_code.co_filename.endswith(suffix):
             return True
         frame = frame.f_back
     return False
 
 
-def places_of_error(error: BaseException) -> Sequence[Place]:
-    """The user's own places through which an error came, innermost last."""
-    return _users([(f.filename, f.lineno or 0, f.name) for f in traceback.extract_tb(error.__traceback__)])
+def user_traceback(error: BaseException) -> Sequence[SourceLocation]:
+    """Return the user-code locations in the traceback of `error`, innermost last."""
+    return _filter_user_locations(
+        [(f.filename, f.lineno or 0, f.name) for f in traceback.extract_tb(error.__traceback__)]
+    )
 
 
 @contextmanager
-def users_code() -> Iterator[None]:
-    """Around what may call a user's own task, model or strategy: its errors become a TaskError that names the line.
+def report_user_errors() -> Iterator[None]:
+    """Convert exceptions from a user's task, model or strategy into a `TaskError` that names the line.
 
-    An error that came through no file of the user's is a mistake of ours and stays as it is.
+    An exception with no user file in its traceback is a geartrain bug and propagates unchanged.
     """
     try:
         yield
     except (Exception, SystemExit) as error:
-        theirs = users_error(error)
-        if theirs is None:
+        user_error = as_user_error(error)
+        if user_error is None:
             raise
-        raise theirs from error
+        raise user_error from error
 
 
-def users_error(error: BaseException) -> TaskError | None:
-    """An error that came through a file of the user's, told with its line; None for others, and for errors of ours."""
-    through = [place for place in places_of_error(error) if is_users(place[0])]
-    if isinstance(error, GeartrainError) or not through:
+def as_user_error(error: BaseException) -> TaskError | None:
+    """Return a `TaskError` naming the user's line that raised. None for geartrain errors or without user frames."""
+    user_locations = [location for location in user_traceback(error) if is_user_file(location[0])]
+    if isinstance(error, GeartrainError) or not user_locations:
         return None
     return TaskError(
-        f"{place_text(through[-1])}\n  raised {type(error).__name__}: {error}\n  correct it, and try again"
+        f"{format_source_location(user_locations[-1])}\n  raised {type(error).__name__}: {error}\n  correct it, and try again"
     )
 
 
-def _users(found: Sequence[Place]) -> Sequence[Place]:
-    return [place for place in found if is_users(place[0])] or _innermost_of_ours(found)
+def _filter_user_locations(locations: Sequence[SourceLocation]) -> Sequence[SourceLocation]:
+    return [location for location in locations if is_user_file(location[0])] or _innermost_geartrain_location(locations)
 
 
-def _innermost_of_ours(found: Sequence[Place]) -> Sequence[Place]:
-    """The innermost place in a method, a task or the loop, rather than in what runs ranks."""
-    names = [_resolved(place[0]) for place in found]
-    ours = [
-        place
-        for place, name in zip(found, names, strict=True)
-        if name.startswith(_OURS) and not name.startswith(_MACHINERY)
+def _innermost_geartrain_location(locations: Sequence[SourceLocation]) -> Sequence[SourceLocation]:
+    """Return the innermost location in a strategy, task or training loop, skipping engine internals."""
+    names = [_resolved(location[0]) for location in locations]
+    package_locations = [
+        location
+        for location, name in zip(locations, names, strict=True)
+        if name.startswith(_PACKAGE_DIR) and not name.startswith(_RUNTIME_PATHS)
     ]
-    return ours[-1:] or found[-1:]
+    return package_locations[-1:] or locations[-1:]
 
 
-def place_text(place: Place) -> str:
-    """`file:line in function: source`."""
-    filename, line, function = place
+def format_source_location(location: SourceLocation) -> str:
+    """Format a location as `file:line in function: source`."""
+    filename, line, function = location
     return f"{filename}:{line} in {function}: {linecache.getline(filename, line).strip()}"
 
 
-def innermost(frame: FrameType | None) -> str:
-    """The innermost of the user's own places, as text; empty where there is no frame."""
-    found = places(frame)
-    return place_text(found[-1]) if found else ""
+def innermost_user_location(frame: FrameType | None) -> str:
+    """Return the innermost user-code location as a string, or "" if there is no frame."""
+    locations = user_stack(frame)
+    return format_source_location(locations[-1]) if locations else ""

@@ -1,10 +1,10 @@
-"""Which of the user's Python files may run, and which functions: those that the user named, not those that data names.
+"""Decides which code may be executed: code that the user names, but not code that a data file names.
 
-    a program of the user's own       whatever it names
-    a command                         files that stand on the command line; all with --trust
-    what data says (`named_by_data`)  nothing, unless the user trusts it
+    Python API                     any file that the caller names
+    CLI                            files on the command line; any file with --trust
+    data files (`named_by_data`)   nothing, unless the user trusts them
 
-The state is one for the process: what a command reads may be used in any of its threads.
+The policy is process-wide, because data that a command reads may be used in any of its threads.
 """
 
 from __future__ import annotations
@@ -18,73 +18,78 @@ from geartrain.common.errors import ConfigurationError
 
 
 @dataclass(frozen=True)
-class _Policy:
-    """`files` may run, None: all that are asked for. With `everything` the rest may, too, and `tell` says so first."""
+class _TrustPolicy:
+    """Specifies which Python files may be executed.
 
-    files: frozenset[Path] | None = None
-    everything: bool = False
-    tell: Callable[[str], None] = print
+    Attributes:
+        allowed_files: Files that may run, or None for any file.
+        trust_all: Also allow all other code, after announcing it through `notify`.
+    """
+
+    allowed_files: frozenset[Path] | None = None
+    trust_all: bool = False
+    notify: Callable[[str], None] = print
 
 
-_policy = _Policy()
+_policy = _TrustPolicy()
 
 
-def check_may_run(what: str, file: Path | None = None) -> None:
-    """ConfigurationError if code was named by data and the user has not said that it may run.
+def check_may_run(description: str, file: Path | None = None) -> None:
+    """Raise `ConfigurationError` if a data file names this code and the user has not trusted it.
 
     Args:
-        what: names the code, for messages.
-        file: where it stands; None for a function that is named by its module.
+        description: Names the code in messages.
+        file: The file that contains the code, or None for a function given by module name.
     """
     policy = _policy
-    if file is not None and (policy.files is None or file.resolve() in policy.files):
+    if file is not None and (policy.allowed_files is None or file.resolve() in policy.allowed_files):
         return
-    if not policy.everything:
+    if not policy.trust_all:
         raise ConfigurationError(
-            f"{what} would be run because a file that was read names it; read it, and add --trust if it may"
+            f"{description} would be run because a file that was read names it; read it, and add --trust if it may"
         )
-    policy.tell(f"runs {what}, which a file names")
+    policy.notify(f"runs {description}, which a file names")
 
 
 @contextmanager
-def command_line(words: Sequence[str], tell: Callable[[str], None]) -> Iterator[None]:
-    """While open, only files that stand in these words may run."""
-    with _changed(replace(_policy, files=frozenset(_files(words)), tell=tell)):
+def allow_command_line_files(args: Sequence[str], notify: Callable[[str], None]) -> Iterator[None]:
+    """Allow only the Python files named in the command-line `args` to run inside this block."""
+    with _use_policy(replace(_policy, allowed_files=frozenset(_python_files_in_args(args)), notify=notify)):
         yield
 
 
 @contextmanager
 def named_by_data() -> Iterator[None]:
-    """While open, what is asked for comes from data, whoever runs the program."""
-    with _changed(replace(_policy, files=_policy.files or frozenset())):
+    """Treat code loaded inside this block as named by a data file, and hence untrusted by default."""
+    with _use_policy(replace(_policy, allowed_files=_policy.allowed_files or frozenset())):
         yield
 
 
 @contextmanager
-def trusting(yes: bool = True) -> Iterator[None]:
-    """While open, the user trusts what data names, if `yes`."""
-    with _changed(replace(_policy, everything=_policy.everything or yes)):
+def trust_data_files(enabled: bool = True) -> Iterator[None]:
+    """If `enabled`, allow code named by data files to run inside this block."""
+    with _use_policy(replace(_policy, trust_all=_policy.trust_all or enabled)):
         yield
 
 
 @contextmanager
-def _changed(policy: _Policy) -> Iterator[None]:
+def _use_policy(policy: _TrustPolicy) -> Iterator[None]:
     global _policy
-    before, _policy = _policy, policy
+    previous, _policy = _policy, policy
     try:
         yield
     finally:
-        _policy = before
+        _policy = previous
 
 
-def _files(words: Sequence[str]) -> Iterator[Path]:
-    """Python files before a colon, as in --strategies=mine.py:Mine,other.py:Other; lists and options begin anew."""
-    for word in words:
-        begins = [0, *(place + 1 for place, sign in enumerate(word) if sign in ",=")]
-        end = word.find(".py:")
+def _python_files_in_args(args: Sequence[str]) -> Iterator[Path]:
+    """Yield the candidate Python file paths in arguments like `--strategies=mine.py:Mine,other.py:Other`."""
+    for arg in args:
+        begins = [0, *(index + 1 for index, char in enumerate(arg) if char in ",=")]
+        end = arg.find(".py:")
         while end >= 0:
             for begin in begins:
                 if begin < end:
-                    with suppress(OSError, ValueError, RuntimeError):  # no file can have that name
-                        yield Path(word[begin : end + 3]).resolve()
-            end = word.find(".py:", end + 1)
+                    with suppress(OSError, ValueError, RuntimeError):  # not a valid path
+                        yield Path(arg[begin : end + 3]).resolve()
+            end = arg.find(".py:", end + 1)

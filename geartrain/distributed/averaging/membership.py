@@ -1,7 +1,7 @@
-"""`Members`: the workers that exchange with each other, also after one of them was lost.
+"""A process group that is rebuilt when a worker is lost.
 
-An operation with a lost worker breaks on all others, sooner or later. Each then says in a ledger that it is out of it.
-At the first entry by which all who are still there have said so, they make a new group, and repeat the operation.
+A collective that includes a lost worker eventually fails on all others. Each survivor then posts to the control log
+that it has aborted. At the first entry by which all survivors have done so, they form a new group and retry.
 """
 
 from __future__ import annotations
@@ -14,58 +14,58 @@ import torch.distributed as dist
 
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import LOST, MEMBERS, Entry
+from geartrain.training.core.control_plane import MEMBERS, WORKER_LOST, ControlEntry
 
 _Result = TypeVar("_Result")
 
 
-class Members:
-    """See the module. All workers make it at the same point.
+class ElasticGroup:
+    """The process group of the surviving workers. All workers must construct it at the same point.
 
     Attributes:
-        ranks: the workers that are there, as far as an operation has shown.
-        group: theirs.
+        ranks: Workers not yet found to be lost.
+        group: Process group of `ranks`.
     """
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self.ranks = tuple(range(ctx.num_workers))
-        self._ledger = ctx.control_plane.ledger(MEMBERS) if ctx.control_plane.elastic else None
-        own = ctx.group(self.ranks) if self._ledger else None
-        self.group: dist.ProcessGroup = own or ctx.workers
-        self._entries: deque[Entry] = deque()
-        self._present, self._out = set(self.ranks), set[int]()
+        self._control_log = ctx.control_plane.open_control_log(MEMBERS) if ctx.control_plane.elastic else None
+        dedicated_group = ctx.group(self.ranks) if self._control_log else None
+        self.group: dist.ProcessGroup = dedicated_group or ctx.workers
+        self._entries: deque[ControlEntry] = deque()
+        self._alive, self._aborted = set(self.ranks), set[int]()
 
     @property
-    def complete(self) -> bool:
-        """Whether nobody is missing."""
+    def has_all_workers(self) -> bool:
+        """Whether no worker has been lost."""
         return len(self.ranks) == self._ctx.num_workers
 
-    def together(self, operation: Callable[[], _Result]) -> _Result:
-        """What an operation of all members on `group` gives; it is made again when one of them is lost meanwhile."""
+    def run_with_retry(self, operation: Callable[[], _Result]) -> _Result:
+        """Return the result of the collective `operation`, retrying on a new group if a worker is lost."""
         while True:
             try:
                 return operation()
             except RuntimeError:
-                if self._ledger is None:
+                if self._control_log is None:
                     raise
-            self._renew()  # not above: the error holds on to the broken operation, and so to its connections
+            self._rebuild_group()  # Outside `except`: the error keeps the failed operation's connections open.
 
-    def _renew(self) -> None:
-        """Go on with those who are there."""
-        ledger, ctx = self._ledger, self._ctx
-        assert ledger is not None, "without one nobody is lost"
+    def _rebuild_group(self) -> None:
+        """Agree on the survivors and create their process group."""
+        control_log, ctx = self._control_log, self._ctx
+        assert control_log is not None, "only elastic runs lose workers"
         with uncharged():
-            ctx.control_plane.drop(self.group)
-            ledger.post(["out", ctx.rank])
-            while not self._present <= self._out:
+            ctx.control_plane.abort_group(self.group)
+            control_log.post(["out", ctx.rank])
+            while not self._alive <= self._aborted:
                 if not self._entries:
-                    self._entries.extend(ledger.wait())
-                word, rank = self._entries.popleft()
-                if word == LOST:
-                    self._present.discard(rank)
+                    self._entries.extend(control_log.wait())
+                kind, rank = self._entries.popleft()
+                if kind == WORKER_LOST:
+                    self._alive.discard(rank)
                 else:
-                    self._out.add(rank)
-            self._out.clear()
-            self.ranks = tuple(sorted(self._present))
+                    self._aborted.add(rank)
+            self._aborted.clear()
+            self.ranks = tuple(sorted(self._alive))
             self.group = ctx.group(self.ranks) or self.group

@@ -1,4 +1,4 @@
-"""Mixing graphs of decentralised methods: who averages with whom, the matrix of it, and how fast models agree.
+"""Gossip graphs of decentralized strategies, their mixing matrices and consensus rates.
 
     X <- X T        X = [x_1 .. x_n], T doubly stochastic, T_ji > 0 only where j = i or i receives from j
     T_ji = 1 / (number of workers that i receives from + 1)
@@ -32,80 +32,80 @@ from typing import Any, Literal
 
 import numpy as np
 
-from geartrain.common.errors import StrategyError, UnknownName
+from geartrain.common.errors import StrategyError, UnknownNameError
 
 Graph = Literal["ring", "random_ring", "exponential", "uniform"]
 PairGraph = Literal["random", "ring", "exponential"]
 Matrix = np.ndarray[Any, np.dtype[np.float64]]
-Sources = tuple[tuple[int, ...], ...]
-"""For each worker, those that it receives from, in a fixed order."""
+NeighborLists = tuple[tuple[int, ...], ...]
+"""The neighbors of each worker in a gossip graph, in a fixed order."""
 
-MOST_LEARNERS = 2048
-"""Whose graph is looked at; all pairs of more take minutes (chosen)."""
+MAX_GRAPH_SIZE = 2048
+"""Largest gossip graph to analyze. Chosen because larger ones take minutes."""
 
 _RING, _PARTNER, _MATCHING = 1, 2, 3
 
 
-def ring(order: Sequence[int]) -> Sources:
-    """Neighbours on a ring in this order; with two workers both sides are the same one, which counts once.
+def ring_neighbors(order: Sequence[int]) -> NeighborLists:
+    """Return each worker's distinct neighbors on a ring arranged in `order`.
 
     Example:
-        >>> ring([0, 2, 1, 3])
+        >>> ring_neighbors([0, 2, 1, 3])
         ((3, 2), (2, 3), (0, 1), (1, 0))
     """
     size = len(order)
-    found: list[tuple[int, ...]] = [()] * size
-    for place, worker in enumerate(order):
-        sides = (order[place - 1], order[(place + 1) % size])
-        found[worker] = tuple(dict.fromkeys(side for side in sides if side != worker))
-    return tuple(found)
+    neighbors: list[tuple[int, ...]] = [()] * size
+    for position, worker in enumerate(order):
+        sides = (order[position - 1], order[(position + 1) % size])
+        neighbors[worker] = tuple(dict.fromkeys(side for side in sides if side != worker))
+    return tuple(neighbors)
 
 
 def random_order(size: int, seed: int, step: int) -> tuple[int, ...]:
-    """A permutation that belongs to (seed, step)."""
+    """Return a permutation of `range(size)` determined by `seed` and `step`."""
     return tuple(np.random.default_rng([_RING, seed, step]).permutation(size).tolist())
 
 
-def sources(graph: Graph, size: int, seed: int = 0, step: int = 0) -> Sources:
-    """Whom each of `size` workers receives from in a step; only `random_ring` looks at seed and step."""
+def in_neighbors(graph: Graph, size: int, seed: int = 0, step: int = 0) -> NeighborLists:
+    """Return the ranks each worker receives from. Only `random_ring` uses `seed` and `step`."""
     match graph:
         case "ring":
-            return ring(range(size))
+            return ring_neighbors(range(size))
         case "random_ring":
-            return ring(random_order(size, seed, step))
+            return ring_neighbors(random_order(size, seed, step))
         case "exponential":
             hops = [1 << k for k in range((size - 1).bit_length())]
             return tuple(tuple((worker - hop) % size for hop in hops) for worker in range(size))
         case "uniform":
             return tuple(tuple(other for other in range(size) if other != worker) for worker in range(size))
-    raise UnknownName("mixing graph", graph, ("ring", "random_ring", "exponential", "uniform"))
+    raise UnknownNameError("mixing graph", graph, ("ring", "random_ring", "exponential", "uniform"))
 
 
-def targets(received: Sources) -> Sources:
-    """For each worker, those that receive from it, in the order of rank."""
-    return tuple(tuple(i for i, those in enumerate(received) if worker in those) for worker in range(len(received)))
+def out_neighbors(neighbors: NeighborLists) -> NeighborLists:
+    """Return the ranks each worker sends to, in rank order, given the ranks each receives from."""
+    return tuple(tuple(i for i, peers in enumerate(neighbors) if worker in peers) for worker in range(len(neighbors)))
 
 
-def mixing_matrix(received: Sources) -> Matrix:
-    """T as in the module: column i holds the weights with which worker i averages."""
-    matrix = np.zeros((len(received), len(received)))
-    for worker, those in enumerate(received):
-        matrix[[worker, *those], worker] = 1 / (len(those) + 1)
+def mixing_matrix(neighbors: NeighborLists) -> Matrix:
+    """Return the `(n, n)` mixing matrix, whose column i holds the averaging weights of worker i."""
+    matrix = np.zeros((len(neighbors), len(neighbors)))
+    for worker, peers in enumerate(neighbors):
+        matrix[[worker, *peers], worker] = 1 / (len(peers) + 1)
     return matrix
 
 
 # AD-PSGD: pairs
 
 
-def partners(graph: PairGraph, size: int) -> Sources:
-    """Bipartite roles: for each worker, the passive ones that it may ask, if it is active; () for a passive one.
+def bipartite_partners(graph: PairGraph, size: int) -> NeighborLists:
+    """Return the passive workers that each active worker may contact, and `()` for passive workers.
 
-    Even workers are active and odd ones passive, so that nobody waits for somebody who waits. Hops are odd for that
-    reason: 1 on a ring; 1, 3, 5, 9, ..., 1 + 2^k < n on the exponential graph; both ways. Of an odd number of workers
-    the first and the last are both active, and what goes past them is left out.
+    Even ranks are active and odd ranks passive, which prevents deadlock. Hops are therefore odd, in both directions: 1
+    on a ring, and 1, 3, 5, 9, ..., 1 + 2^k < n on the exponential graph. With an odd worker count, the first and last
+    are both active and hops that wrap around are omitted.
 
     Example:
-        >>> partners("exponential", 12)[0]
+        >>> bipartite_partners("exponential", 12)[0]
         (11, 1, 9, 3, 7, 5)
     """
     if graph == "random":
@@ -113,26 +113,26 @@ def partners(graph: PairGraph, size: int) -> Sources:
     hops = [1]
     if graph == "exponential":
         hops += [1 + (1 << k) for k in range(1, (size - 2).bit_length())]
-    found = []
+    neighbors = []
     for worker in range(size):
         sides = dict.fromkeys(side % size for hop in hops for side in (worker - hop, worker + hop))
-        found.append(() if worker % 2 else tuple(side for side in sides if side % 2))
-    return tuple(found)
+        neighbors.append(() if worker % 2 else tuple(side for side in sides if side % 2))
+    return tuple(neighbors)
 
 
-def draw(among: Sequence[int], seed: int, worker: int, count: int) -> int:
-    """The partner of a worker's exchange number `count`, each as likely as the others."""
-    return among[int(np.random.default_rng([_PARTNER, seed, worker, count]).integers(len(among)))]
+def sample_partner(candidates: Sequence[int], seed: int, worker: int, count: int) -> int:
+    """Sample the partner for exchange number `count` of `worker` uniformly from `candidates`."""
+    return candidates[int(np.random.default_rng([_PARTNER, seed, worker, count]).integers(len(candidates)))]
 
 
-def matching(size: int, seed: int, step: int) -> tuple[tuple[int, int], ...]:
+def random_matching(size: int, seed: int, step: int) -> tuple[tuple[int, int], ...]:
     """A random perfect matching; with an odd number, one worker idles."""
     order = np.random.default_rng([_MATCHING, seed, step]).permutation(size).tolist()
     return tuple(zip(order[0 : size - 1 : 2], order[1::2], strict=True))
 
 
 def pair_matrix(pairs: Sequence[tuple[int, int]], size: int) -> Matrix:
-    """T of workers that average in pairs; who is in none keeps its model."""
+    """Return the mixing matrix for averaging within `pairs`. Unpaired workers keep their model."""
     matrix = np.eye(size)
     for i, j in pairs:
         matrix[np.ix_((i, j), (i, j))] = 0.5
@@ -140,98 +140,100 @@ def pair_matrix(pairs: Sequence[tuple[int, int]], size: int) -> Matrix:
 
 
 @cache
-def mean_exchange(graph: PairGraph, size: int) -> Matrix:
-    """E[T] of one pair exchange of AD-PSGD: each active worker as likely, each of its partners as likely."""
-    asked = partners(graph, _size(size))
-    active = [worker for worker in range(size) if asked[worker]]
-    whole = np.eye(size)
+def expected_pair_matrix(graph: PairGraph, size: int) -> Matrix:
+    """Return the expected mixing matrix of one AD-PSGD exchange, with uniform worker and partner."""
+    candidates = bipartite_partners(graph, _check_size(size))
+    active = [worker for worker in range(size) if candidates[worker]]
+    expected = np.eye(size)
     for worker in active:
-        others, share = list(asked[worker]), 0.5 / (len(active) * len(asked[worker]))
-        whole[worker, others] += share
-        whole[others, worker] += share
-        whole[others, others] -= share
-        whole[worker, worker] -= share * len(others)
-    whole.setflags(write=False)  # whoever asks again gets the same one
-    return whole
+        others, weight = list(candidates[worker]), 0.5 / (len(active) * len(candidates[worker]))
+        expected[worker, others] += weight
+        expected[others, worker] += weight
+        expected[others, others] -= weight
+        expected[worker, worker] -= weight * len(others)
+    expected.setflags(write=False)  # The cached matrix is shared by all callers.
+    return expected
 
 
-# How fast models agree
+# Consensus rates
 
 
 def spectral_gap(matrix: Matrix) -> float:
-    """1 - |lambda_2| of a symmetric matrix; 1 for a worker alone."""
-    sizes = np.sort(np.abs(np.linalg.eigvalsh(matrix)))
-    return float(1 - sizes[-2]) if len(sizes) > 1 else 1.0
+    """Return `1 - |lambda_2|` of a symmetric matrix, or 1 for a single worker."""
+    magnitudes = np.sort(np.abs(np.linalg.eigvalsh(matrix)))
+    return float(1 - magnitudes[-2]) if len(magnitudes) > 1 else 1.0
 
 
-def second_size(graph: Graph, ranks: int) -> float:
-    """|lambda_2| of a fixed graph's T, which is a circulant: its eigenvalues are the Fourier transform of a column."""
+def second_eigenvalue_magnitude(graph: Graph, ranks: int) -> float:
+    """Return `|lambda_2|` of a fixed graph's circulant mixing matrix, from the FFT of one column."""
     column = np.zeros(ranks)
-    those = sources(graph, ranks)[0]
-    column[[0, *those]] = 1 / (len(those) + 1)
+    peers = in_neighbors(graph, ranks)[0]
+    column[[0, *peers]] = 1 / (len(peers) + 1)
     return float(np.max(np.abs(np.fft.fft(column))[1:], initial=0.0))
 
 
-def relabelled_contraction(matrix: Matrix) -> float:
-    """Its mean where the workers are put on T's places in a random order for every step; exact, not a bound."""
+def permuted_contraction(matrix: Matrix) -> float:
+    """Return the exact expected contraction of `matrix` if workers are randomly permuted every step."""
     size = len(matrix)
     return max(0.0, float((np.sum(matrix**2) - 1) / (size - 1))) if size > 1 else 0.0
 
 
-def gap(*, graph: Graph, ranks: int) -> float:
-    """Spectral gap of a graph's T, or E[T] for a random ring.
+def graph_spectral_gap(*, graph: Graph, ranks: int) -> float:
+    """Return the spectral gap of a graph's mixing matrix, or of its expectation for a random ring.
 
     Example:
-        >>> round(gap(graph="ring", ranks=16), 4), round(gap(graph="exponential", ranks=16), 4)
+        >>> round(graph_spectral_gap(graph="ring", ranks=16), 4), round(graph_spectral_gap(graph="exponential", ranks=16), 4)
         (0.0507, 0.4)
     """
     if graph == "random_ring":
-        matrix = mixing_matrix(sources(graph, _size(ranks)))
-        share = (np.trace(matrix) - 1) / (ranks - 1) if ranks > 1 else 0.0  # its eigenvalue off the all-ones direction
-        return 1 - abs(float(share))
-    return 1 - second_size(graph, _size(ranks))
+        matrix = mixing_matrix(in_neighbors(graph, _check_size(ranks)))
+        weight = (np.trace(matrix) - 1) / (ranks - 1) if ranks > 1 else 0.0  # its eigenvalue off the all-ones direction
+        return 1 - abs(float(weight))
+    return 1 - second_eigenvalue_magnitude(graph, _check_size(ranks))
 
 
 def squared_contraction(*, graph: Graph | Literal["matching", "pair"], ranks: int) -> float:
-    """What a step leaves of the squared consensus distance: at most for fixed graphs, on average for drawn ones.
+    """Return the factor by which one step scales the squared consensus distance.
+
+    This is an upper bound for fixed graphs and an expectation for random ones.
 
     Args:
-        graph: besides the graphs, "matching": a random perfect matching; "pair": one random pair.
-        ranks: workers.
+        graph: A graph name, "matching" for a random perfect matching, or "pair" for one random pair.
+        ranks: Number of workers.
 
     Example:
         >>> round(squared_contraction(graph="random_ring", ranks=16), 4)
         0.2889
     """
-    size = _size(ranks)
+    size = _check_size(ranks)
     match graph:
         case "random_ring":
-            return relabelled_contraction(mixing_matrix(ring(range(size))))
+            return permuted_contraction(mixing_matrix(ring_neighbors(range(size))))
         case "matching":
-            return relabelled_contraction(pair_matrix(matching(size, 0, 0), size))
+            return permuted_contraction(pair_matrix(random_matching(size, 0, 0), size))
         case "pair":
-            return relabelled_contraction(pair_matrix([(0, 1)] if size > 1 else [], size))
+            return permuted_contraction(pair_matrix([(0, 1)] if size > 1 else [], size))
         case _:
-            return second_size(graph, size) ** 2
+            return second_eigenvalue_magnitude(graph, size) ** 2
 
 
-def told(graph: Graph, size: int) -> str:
-    """Gap and contraction in words, for notes."""
-    left = squared_contraction(graph=graph, ranks=size)
-    words = "on average" if graph == "random_ring" else "at most"
-    rounds = "1 step" if left < 1e-12 else f"{math.log(0.01) / math.log(left):.1f} steps"
+def describe_mixing(graph: Graph, size: int) -> str:
+    """Return a description of a graph's spectral gap and contraction for cost notes."""
+    contraction = squared_contraction(graph=graph, ranks=size)
+    qualifier = "on average" if graph == "random_ring" else "at most"
+    rounds = "1 step" if contraction < 1e-12 else f"{math.log(0.01) / math.log(contraction):.1f} steps"
     return (
-        f"spectral gap {gap(graph=graph, ranks=size):.4g} for {size} learner(s) on {graph}: a step leaves {words} "
-        f"{left:.4g} of the squared consensus distance, {rounds} a hundredth"
+        f"spectral gap {graph_spectral_gap(graph=graph, ranks=size):.4g} for {size} learner(s) on {graph}: a step leaves {qualifier} "
+        f"{contraction:.4g} of the squared consensus distance, {rounds} a hundredth"
     )
 
 
-def _size(ranks: int) -> int:
+def _check_size(ranks: int) -> int:
     if ranks < 1:
         raise StrategyError(f"a mixing graph of {ranks} workers cannot be; give 1 or more")
-    if ranks > MOST_LEARNERS:
+    if ranks > MAX_GRAPH_SIZE:
         raise StrategyError(
-            f"a mixing graph of {ranks:,} workers is too large to be looked at as a matrix; give {MOST_LEARNERS:,} or "
+            f"a mixing graph of {ranks:,} workers is too large to be looked at as a matrix; give {MAX_GRAPH_SIZE:,} or "
             "fewer, or hierarchical=true, which joins the workers of a node"
         )
     return ranks

@@ -1,15 +1,15 @@
-"""The weighted average of the workers' models, begun after one step and waited for after another.
+"""Asynchronous weighted averaging of the workers' models.
 
-    s_i   <- x_i                            what is sent
-    x_avg <- sum_j p_j * s_j                one non-blocking all-reduce of p_i * s_i per data type and device
-    p_i    = mean of worker i's shares of the global batches since the average before
+    s_i   <- x_i                  snapshot that is sent
+    x_avg <- sum_j p_j * s_j      one non-blocking all-reduce per dtype and device
+    p_i    = worker i's mean fraction of the global batch since the last average
 
-What is sent lies in flat tensors of its own, so the model may be trained on while they travel. Local updates, with or
-without delay, differ in when they start one, when they wait for it, and how they merge it:
+The snapshot has its own buffers, so training can continue during the all-reduce. Local-update strategies differ in when
+they start and wait for an average, and how they apply it, with w = `local_weight`:
 
-    replace     x_i <- x_avg
-    blend       x_i <- kept * x_i + (1 - kept) * x_avg
-    displace    x_i <- x_i + (1 - kept) * (x_avg - s_i)      keeps the steps taken since
+    replace       x_i <- x_avg
+    blend         x_i <- w * x_i + (1 - w) * x_avg
+    apply_delta   x_i <- x_i + (1 - w) * (x_avg - s_i)      keeps the steps taken since the snapshot
 
 Only trainable parameters are averaged. Batch-norm statistics and other buffers stay local to each worker, and so does
 the optimizer's state.
@@ -25,137 +25,137 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed.averaging.membership import Members
+from geartrain.distributed.averaging.membership import ElasticGroup
 from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
 
-_EXACT = (torch.float32, torch.float64)
-"""Types in which the shares of the workers that are left add up well enough to divide models by their sum."""
+_PRECISE_DTYPES = (torch.float32, torch.float64)
+"""Dtypes precise enough to sum the surviving workers' weights for renormalization."""
 
 
 @dataclass(frozen=True, eq=False)
-class _Kind:
-    """The parameters of one data type and device, and room for all of them."""
+class _FlatGroup:
+    """The parameters of one dtype and device, with a flat buffer that fits them all."""
 
     parameters: tuple[nn.Parameter, ...]
     flat: Tensor
 
-    def pairs(self, flat: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Each parameter with its part of a flat tensor, in its shape."""
+    def param_views(self, flat: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each parameter with its view of `flat`, shaped like the parameter."""
         parts = flat.split([parameter.numel() for parameter in self.parameters])
-        for parameter, part in zip(self.parameters, parts, strict=True):
-            yield parameter, part.view(parameter.shape)
+        for parameter, view in zip(self.parameters, parts, strict=True):
+            yield parameter, view.view(parameter.shape)
 
 
 class FlatTensors:
-    """Tensors like the parameters, one after another in flat tensors.
+    """Flat buffers that hold one tensor per parameter.
 
     Args:
-        parameters: whose shapes, data types and devices they have.
+        parameters: Define the shapes, dtypes and devices.
 
     Attributes:
-        flats: one per data type and device.
+        flats: One 1-D buffer per dtype and device.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
-        self._kinds: list[_Kind] = []
+        self._groups: list[_FlatGroup] = []
         for indices in assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], None):
             group = tuple(parameters[index] for index in indices)
             flat = torch.zeros(sum(p.numel() for p in group), dtype=group[0].dtype, device=group[0].device)
-            self._kinds.append(_Kind(group, flat))
+            self._groups.append(_FlatGroup(group, flat))
 
     @property
     def flats(self) -> list[Tensor]:
-        return [kind.flat for kind in self._kinds]
+        return [flat_group.flat for flat_group in self._groups]
 
     @torch.no_grad()
     def pack_parameters(self) -> None:
-        """Put the parameters in."""
-        for kind in self._kinds:
-            torch.cat([parameter.detach().reshape(-1) for parameter in kind.parameters], out=kind.flat)
+        """Copy the parameters into the flat buffers."""
+        for flat_group in self._groups:
+            torch.cat([parameter.detach().reshape(-1) for parameter in flat_group.parameters], out=flat_group.flat)
 
     @torch.no_grad()
     def pack_gradients(self) -> None:
-        """Put the gradients in; zero where there is none."""
-        for kind in self._kinds:
-            for parameter, part in kind.pairs(kind.flat):
+        """Copy the gradients into the flat buffers, with zeros for missing ones."""
+        for flat_group in self._groups:
+            for parameter, view in flat_group.param_views(flat_group.flat):
                 if parameter.grad is None:
-                    part.zero_()
+                    view.zero_()
                 else:
-                    part.copy_(parameter.grad)
+                    view.copy_(parameter.grad)
 
     @torch.no_grad()
     def unpack_gradients(self) -> None:
-        """The sums become the gradients, of all parameters."""
-        for parameter, part in self.pairs():
+        """Copy the flat buffers into the gradients, allocating missing ones."""
+        for parameter, view in self.param_views():
             if parameter.grad is None:
-                parameter.grad = part.clone()
+                parameter.grad = view.clone()
             else:
-                parameter.grad.copy_(part)
+                parameter.grad.copy_(view)
 
     @torch.no_grad()
     def unpack_parameters(self) -> None:
-        """What is in the flat tensors becomes the parameters."""
-        for parameter, part in self.pairs():
-            parameter.copy_(part)
+        """Copy the flat buffers into the parameters."""
+        for parameter, view in self.param_views():
+            parameter.copy_(view)
 
     @torch.no_grad()
-    def fill(self, flats: Sequence[Tensor]) -> None:
-        """Put other flat tensors of this layout in."""
-        for mine, flat in zip(self.flats, flats, strict=True):
-            mine.copy_(flat)
+    def copy_from(self, flats: Sequence[Tensor]) -> None:
+        """Copy flat tensors with the same layout into the buffers."""
+        for buffer, flat in zip(self.flats, flats, strict=True):
+            buffer.copy_(flat)
 
-    def pairs(self, flats: Sequence[Tensor] | None = None) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Each parameter with its part of the flat tensors, or of other flat tensors of this layout."""
-        for kind, flat in zip(self._kinds, self.flats if flats is None else flats, strict=True):
-            yield from kind.pairs(flat)
+    def param_views(self, flats: Sequence[Tensor] | None = None) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each parameter with its view of `flats`, which defaults to this object's buffers."""
+        for flat_group, flat in zip(self._groups, self.flats if flats is None else flats, strict=True):
+            yield from flat_group.param_views(flat)
 
 
-class FlatSum(FlatTensors):
-    """Tensors like the parameters, summed over the workers in flat tensors.
+class FlatAllReduce(FlatTensors):
+    """Flat parameter-shaped buffers with a fault-tolerant weighted all-reduce.
 
-    When a worker is lost on the way, the others sum once more what they have then, each with its share of what is left.
-
-    Args:
-        ctx: of the rank.
-        parameters: whose shapes, data types and devices they have.
+    If a worker is lost during the all-reduce, the survivors repack their current values and retry with renormalized
+    weights.
 
     Attributes:
-        members: the workers that are summed over.
-        flats: what was put in, and after `wait` the sum; one per data type and device.
+        members: Workers that take part.
+        flats: One buffer per dtype and device. Holds the input, and the sum after `wait`.
     """
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
         super().__init__(parameters)
-        self._ctx, self.members = ctx, Members(ctx)
+        self._ctx, self.members = ctx, ElasticGroup(ctx)
         self._works: list[dist.Work] = []
-        self._share, self._again = 0.0, self.pack_parameters
-        self._joint: tuple[_Kind | None, Tensor] | None = None
+        self._weight, self._repack = 0.0, self.pack_parameters
+        self._weight_buffer: tuple[_FlatGroup | None, Tensor] | None = None
 
     @torch.no_grad()
-    def start(self, share: float, again: Callable[[], None]) -> None:
-        """Begin to sum share * what was put in.
+    def start(self, weight: float, repack: Callable[[], None]) -> None:
+        """Start an all-reduce of the buffers scaled by `weight`.
 
         Args:
-            share: of this worker; those of all workers add up to 1.
-            again: puts it in anew, in case that a worker is lost before the sum is there.
+            weight: This worker's weight. Weights sum to 1 over workers.
+            repack: Refills the buffers if a lost worker forces a retry.
         """
-        self._share, self._again = share, again
+        self._weight, self._repack = weight, repack
         if self._ctx.num_workers > 1:
-            self._sum()
+            self._start_all()
 
-    def _sum(self) -> None:
-        """Start all sums; where a worker is missing that of the shares travels with one of them."""
-        told = self.members.complete
-        for kind in self._kinds:
-            flat = kind.flat.mul_(self._share)
-            if not told and flat.dtype in _EXACT:
-                self._joint, told = (kind, torch.cat([flat, flat.new_full((1,), self._share)])), True
-                flat = self._joint[1]
+    def _start_all(self) -> None:
+        """Start all all-reduces. If a worker was lost, append the weight to one of them to renormalize."""
+        weight_handled = self.members.has_all_workers
+        for flat_group in self._groups:
+            flat = flat_group.flat.mul_(self._weight)
+            if not weight_handled and flat.dtype in _PRECISE_DTYPES:
+                self._weight_buffer, weight_handled = (
+                    (flat_group, torch.cat([flat, flat.new_full((1,), self._weight)])),
+                    True,
+                )
+                flat = self._weight_buffer[1]
             self._start_one(flat)
-        if not told:
-            self._joint = None, torch.full((1,), self._share, device=self._kinds[0].flat.device)
-            self._start_one(self._joint[1])
+        if not weight_handled:
+            self._weight_buffer = None, torch.full((1,), self._weight, device=self._groups[0].flat.device)
+            self._start_one(self._weight_buffer[1])
 
     def _start_one(self, tensor: Tensor) -> None:
         work = dist.all_reduce(tensor, group=self.members.group, async_op=True)
@@ -164,23 +164,23 @@ class FlatSum(FlatTensors):
 
     @torch.no_grad()
     def wait(self) -> None:
-        """Until the sum is there."""
+        """Block until the buffers hold the weighted sum."""
         if not self._works:
             return
-        self.members.together(self._finish)
-        if self._joint is None:
+        self.members.run_with_retry(self._finish)
+        if self._weight_buffer is None:
             return
-        joined, flat = self._joint
-        if joined is not None:
-            joined.flat.copy_(flat[:-1])
-        for kind in self._kinds:
-            kind.flat.div_(flat[-1])
+        carrier, flat = self._weight_buffer
+        if carrier is not None:
+            carrier.flat.copy_(flat[:-1])
+        for flat_group in self._groups:
+            flat_group.flat.div_(flat[-1])
 
     def _finish(self) -> None:
-        """Wait for all sums, which are begun again where one has broken before."""
+        """Wait for the all-reduces, restarting them first if the last attempt failed."""
         if not self._works:
-            self._again()
-            self._sum()
+            self._repack()
+            self._start_all()
         works = self._works.copy()
         self._works.clear()
         for work in works:
@@ -188,119 +188,119 @@ class FlatSum(FlatTensors):
 
 
 class ModelAverage:
-    """The average of the workers' models; one is in flight at most.
+    """Averages the workers' models asynchronously, with at most one average in flight.
 
-    A step counts its share with `count`; `start` begins, `wait` ends, and one of `replace`, `blend` and `displace`
-    merges it.
+    Call `record_step` for each step. To average, call `start`, `wait`, and then `replace`, `blend` or `apply_delta`.
 
     Args:
-        ctx: of the rank.
-        parameters: what is averaged.
-        keep_sent: remember what was sent, for `displace`: one more copy of the model.
+        ctx: This rank's context.
+        parameters: Parameters to average.
+        keep_sent: Keep the snapshot, as `apply_delta` requires. Costs one more model copy.
 
     Example:
         average = ModelAverage(ctx, trainable(model))
-        average.count(batch.weight)
+        average.record_step(batch.weight)
         average.start()
-        ...  # train on
+        ...  # continue training
         average.wait()
-        average.blend(kept=0.25)
+        average.blend(local_weight=0.25)
     """
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter], *, keep_sent: bool = False) -> None:
-        self._sum = FlatSum(ctx, parameters)
-        self._sent = [torch.zeros_like(flat) for flat in self._sum.flats] if keep_sent else []
-        self._shares, self._counted, self._share = 0.0, 0, 0.0
+        self._all_reduce = FlatAllReduce(ctx, parameters)
+        self._sent = [torch.zeros_like(flat) for flat in self._all_reduce.flats] if keep_sent else []
+        self._weight_sum, self._num_steps, self._weight = 0.0, 0, 0.0
         self._num_workers = ctx.num_workers
         self.in_flight = False
 
     @property
-    def members(self) -> Members:
+    def members(self) -> ElasticGroup:
         """The workers whose models are averaged."""
-        return self._sum.members
+        return self._all_reduce.members
 
     @property
     def flats(self) -> list[Tensor]:
         """After `wait`, the average: one flat tensor per data type and device."""
-        return self._sum.flats
+        return self._all_reduce.flats
 
-    def copy_of_parameters(self) -> list[Tensor]:
-        """The parameters now, in flat tensors of their own, laid out like `flats`."""
-        self._sum.pack_parameters()
-        return [flat.clone() for flat in self._sum.flats]
+    def clone_parameters(self) -> list[Tensor]:
+        """Return a flat copy of the current parameters, laid out like `flats`."""
+        self._all_reduce.pack_parameters()
+        return [flat.clone() for flat in self._all_reduce.flats]
 
-    def count(self, share: float) -> None:
-        """A step with this share of the global batch was taken; the shares of all workers add up to 1."""
-        self._shares += share
-        self._counted += 1
+    def record_step(self, weight: float) -> None:
+        """Record a step in which this worker processed the fraction `weight` of the global batch."""
+        self._weight_sum += weight
+        self._num_steps += 1
 
     @torch.no_grad()
     def start(self) -> None:
-        """Copy the model and begin to average the copies."""
+        """Snapshot the model and start averaging the snapshots."""
         self._pack()
-        if self._counted:  # else no step was taken since the last average, and its shares hold
-            self._share = self._shares / self._counted
-        self._sum.start(self._share, self._pack)
-        self._shares, self._counted = 0.0, 0
+        if self._num_steps:  # With no steps since the last average, reuse its weight.
+            self._weight = self._weight_sum / self._num_steps
+        self._all_reduce.start(self._weight, self._pack)
+        self._weight_sum, self._num_steps = 0.0, 0
         self.in_flight = True
 
     def _pack(self) -> None:
-        self._sum.pack_parameters()
-        for sent, flat in zip(self._sent, self._sum.flats, strict=bool(self._sent)):
+        self._all_reduce.pack_parameters()
+        for sent, flat in zip(self._sent, self._all_reduce.flats, strict=bool(self._sent)):
             sent.copy_(flat)
 
     def wait(self) -> None:
-        """Until the average is there. It stays in flight until it is merged or dropped."""
-        self._sum.wait()
+        """Block until the all-reduce completes. `in_flight` stays true until it is applied or dropped."""
+        self._all_reduce.wait()
 
     def drop(self) -> None:
-        """Wait for what is in flight, and forget it."""
-        self._sum.wait()
+        """Wait for the in-flight average and discard it."""
+        self._all_reduce.wait()
         self.in_flight = False
 
     def replace(self) -> None:
-        """x_i <- x_avg"""
-        self._sum.unpack_parameters()
+        """Overwrite the parameters with the average."""
+        self._all_reduce.unpack_parameters()
         self.in_flight = False
 
     @torch.no_grad()
-    def blend(self, kept: float) -> None:
-        """x_i <- kept * x_i + (1 - kept) * x_avg"""
-        for parameter, part in self._sum.pairs():
-            parameter.lerp_(part, 1.0 - kept)
+    def blend(self, local_weight: float) -> None:
+        """Set the parameters to `local_weight * x_i + (1 - local_weight) * x_avg`."""
+        for parameter, view in self._all_reduce.param_views():
+            parameter.lerp_(view, 1.0 - local_weight)
         self.in_flight = False
 
     @torch.no_grad()
-    def displace(self, kept: float = 0.0) -> None:
-        """x_i <- x_i + (1 - kept) * (x_avg - s_i)
+    def apply_delta(self, local_weight: float = 0.0) -> None:
+        """Add `(1 - local_weight) * (average - snapshot)` to the parameters.
 
-        That is x_avg + (x_i - s_i) for kept = 0, rounded so that a worker alone keeps its model to the bit.
+        With `local_weight=0` this is `x_avg + (x_i - s_i)`, ordered so that a single worker's model is bitwise
+        unchanged.
         """
-        for flat, sent in zip(self._sum.flats, self._sent, strict=True):
+        for flat, sent in zip(self._all_reduce.flats, self._sent, strict=True):
             flat.sub_(sent)
-        for parameter, part in self._sum.pairs():
-            parameter.add_(part, alpha=1.0 - kept)
+        for parameter, view in self._all_reduce.param_views():
+            parameter.add_(view, alpha=1.0 - local_weight)
         self.in_flight = False
 
     def state_dict(self) -> dict[str, Any]:
-        """What has been counted, and what is in flight, once it has come."""
-        self._sum.wait()
+        """Wait for any in-flight average and return it with the accumulated weights."""
+        self._all_reduce.wait()
         return {
             "workers": self._num_workers,
-            "shares": self._shares,
-            "counted": self._counted,
-            "share": self._share,
-            "average": self._sum.flats if self.in_flight else None,
+            "shares": self._weight_sum,
+            "counted": self._num_steps,
+            "share": self._weight,
+            "average": self._all_reduce.flats if self.in_flight else None,
             "sent": self._sent if self.in_flight else None,
         }
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._shares, self._counted, self._share = state["shares"], state["counted"], state["share"]
-        if state["workers"] != self._num_workers:  # then these shares would not add up to 1
-            self._shares, self._counted, self._share = 0.0, 0, 1 / self._num_workers
+        self._weight_sum, self._num_steps, self._weight = state["shares"], state["counted"], state["share"]
+        if state["workers"] != self._num_workers:  # The saved weights would no longer sum to 1.
+            self._weight_sum, self._num_steps, self._weight = 0.0, 0, 1 / self._num_workers
         self.in_flight = state["average"] is not None
         if self.in_flight:
-            for name, flats in (("average", self._sum.flats), ("sent", self._sent)):
+            for name, flats in (("average", self._all_reduce.flats), ("sent", self._sent)):
                 for flat, saved in zip(flats, state[name], strict=True):
                     flat.copy_(saved)

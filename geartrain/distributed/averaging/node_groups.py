@@ -1,4 +1,4 @@
-"""Two levels of a cluster: workers that share a machine, and an average of the machines' models."""
+"""Grouping of workers by node, and model averaging across nodes."""
 
 from __future__ import annotations
 
@@ -11,154 +11,170 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain.distributed.averaging.model_average import FlatTensors
-from geartrain.distributed.collectives.messages import wait_all
-from geartrain.distributed.exchange.all_reduce import begin_all_reduce
+from geartrain.distributed.collectives.p2p import wait_all
+from geartrain.distributed.exchange.all_reduce import start_all_reduce
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_collective
+from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 
 
-def by_machine(nodes: Sequence[int]) -> list[list[int]]:
-    """The workers of each machine, from the node of each worker.
+def group_ranks_by_node(nodes: Sequence[int]) -> list[list[int]]:
+    """Return the ranks on each node, given the node of each rank.
 
     Example:
-        >>> by_machine([0, 0, 0, 1])
+        >>> group_ranks_by_node([0, 0, 0, 1])
         [[0, 1, 2], [3]]
     """
-    return [[rank for rank, node in enumerate(nodes) if node == one] for one in sorted({*nodes})]
+    return [[rank for rank, node in enumerate(nodes) if node == node_id] for node_id in sorted({*nodes})]
 
 
-def turns(machines: Sequence[Sequence[int]]) -> list[list[int]]:
-    """Who averages for their machines, turn by turn, until all workers have.
+def rotate_node_leaders(ranks_by_node: Sequence[Sequence[int]]) -> list[list[int]]:
+    """Return, for each round, the rank of each node that joins the inter-node average.
 
     Example:
-        >>> turns([[0, 1, 2], [3]])
+        >>> rotate_node_leaders([[0, 1, 2], [3]])
         [[0, 3], [1, 3], [2, 3]]
     """
-    return [[workers[turn % len(workers)] for workers in machines] for turn in range(max(map(len, machines)))]
+    return [[workers[turn % len(workers)] for workers in ranks_by_node] for turn in range(max(map(len, ranks_by_node)))]
 
 
-def in_each(place: Placement, kind: str, numel: int, workload: Workload) -> tuple[float, list[Traffic]]:
-    """Seconds until every machine has made a collective of so many elements inside, and what each worker sends."""
-    sent, slowest, size = [Traffic()] * place.num_workers, 0.0, workload.element_size
-    for workers in by_machine(place.nodes[: place.num_workers]):
-        seconds, each = native_collective(place, kind, numel * size, size, ranks=workers)
+def intra_node_collective_cost(
+    placement: Placement, kind: str, numel: int, workload: Workload
+) -> tuple[float, list[Traffic]]:
+    """Return the seconds and per-worker traffic of one collective within every node, run concurrently."""
+    sent, slowest, size = [Traffic()] * placement.num_workers, 0.0, workload.element_size
+    for workers in group_ranks_by_node(placement.nodes[: placement.num_workers]):
+        seconds, rank_traffic = native_collective_cost(placement, kind, numel * size, size, ranks=workers)
         slowest = max(slowest, seconds)
-        for rank, traffic in zip(workers, each, strict=True):
+        for rank, traffic in zip(workers, rank_traffic, strict=True):
             sent[rank] = traffic
     return slowest, sent
 
 
 @dataclass(frozen=True)
-class AverageCost:
-    """What a `MachineAverage` takes.
+class NodeAverageCost:
+    """Estimated cost of one `NodeAverage`.
 
     Attributes:
-        machines: how many there are; with one nothing is averaged.
-        between: seconds of the sum between machines, the mean over the turns.
-        inside: seconds in which its result is handed out inside them.
-        sent: by each worker, the mean over the turns.
+        num_nodes: Number of nodes. With one node, nothing is averaged.
+        inter_node_time: Seconds of the inter-node all-reduce, averaged over the leader rotation.
+        broadcast_time: Seconds to broadcast the result within each node.
+        sent: Traffic of each worker, averaged over the leader rotation.
     """
 
-    machines: int
-    between: float
-    inside: float
+    num_nodes: int
+    inter_node_time: float
+    broadcast_time: float
     sent: Sequence[Traffic]
 
 
-def average_cost(place: Placement, workload: Workload) -> AverageCost:
-    """The closed form of a `MachineAverage` of a workload's model."""
-    machines, size = by_machine(place.nodes[: place.num_workers]), workload.element_size
-    if len(machines) == 1:
-        return AverageCost(1, 0.0, 0.0, [Traffic()] * place.num_workers)
-    handing, handed = in_each(place, "broadcast", workload.num_parameters, workload)
-    sent, between, rounds = [Traffic()] * place.num_workers, 0.0, turns(machines)
-    for turn, senders in enumerate(rounds):
-        seconds, each = native_collective(place, "all_reduce", workload.gradient_bytes, size, ranks=senders)
-        between += seconds / len(rounds)
-        for rank, traffic in zip(senders, each, strict=True):
+def node_average_cost(placement: Placement, workload: Workload) -> NodeAverageCost:
+    """Estimate the cost of averaging the workload's model across nodes."""
+    ranks_by_node, size = group_ranks_by_node(placement.nodes[: placement.num_workers]), workload.element_size
+    if len(ranks_by_node) == 1:
+        return NodeAverageCost(1, 0.0, 0.0, [Traffic()] * placement.num_workers)
+    broadcast_time, broadcast_traffic = intra_node_collective_cost(
+        placement, "broadcast", workload.num_parameters, workload
+    )
+    sent, inter_node_time, rounds = [Traffic()] * placement.num_workers, 0.0, rotate_node_leaders(ranks_by_node)
+    for turn, leaders in enumerate(rounds):
+        seconds, rank_traffic = native_collective_cost(
+            placement, "all_reduce", workload.gradient_bytes, size, ranks=leaders
+        )
+        inter_node_time += seconds / len(rounds)
+        for rank, traffic in zip(leaders, rank_traffic, strict=True):
             sent[rank] += traffic
-        for workers in machines:
+        for workers in ranks_by_node:
             for k, rank in enumerate(workers):
-                sent[rank] += handed[workers[(k - turn) % len(workers)]]  # what the first one sends, who sends does
-    return AverageCost(len(machines), between, handing, [traffic.per(len(rounds)) for traffic in sent])
+                # Rotate so that the leader is the root.
+                sent[rank] += broadcast_traffic[workers[(k - turn) % len(workers)]]
+    return NodeAverageCost(
+        len(ranks_by_node), inter_node_time, broadcast_time, [traffic.amortized(len(rounds)) for traffic in sent]
+    )
 
 
-class MachineAverage:
-    """The average of the machines' models, which one worker of each machine makes, in turn; one travels at most.
+class NodeAverage:
+    """Averages models across nodes through rotating leaders, with at most one average in flight.
 
-        begin   avg <- sum_m q_m / W * x_m        on the worker of each machine m whose turn it is; does not wait
-        merge   x   <- kept * x + (1 - kept) * avg    on these workers, who then hand x to the others of their machine
+        start   avg <- sum_m q_m / W * x_m       non-blocking, on the current leader of each node m
+        merge   x   <- w * x + (1 - w) * avg     on the leaders, which then broadcast x within their node
 
-    for machines of q_m workers, W in all. All workers make it, and call its methods, at the same points.
+    Node m has q_m of the W workers, and w is `local_weight`. All workers must construct it and call its methods at the
+    same points.
 
     Args:
-        ctx: of the rank.
-        parameters: what is averaged; alike on all workers of a machine.
+        ctx: This rank's context.
+        parameters: Parameters to average, identical on all workers of a node.
 
     Attributes:
-        count: how many machines there are.
-        part: this machine's share of all workers.
-        inside: the group of this machine's workers.
-        in_flight: whether an average has begun that is not merged.
+        num_nodes: Number of nodes.
+        node_weight: This node's fraction of all workers.
+        local_group: Process group of this node's workers.
+        in_flight: Whether an average has been started but not merged.
     """
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
         self._nodes = list(ctx.nodes[: ctx.num_workers])
-        machines = by_machine(self._nodes)
-        mine = next(workers for workers in machines if ctx.rank in workers)
-        self.count, self.part, self._size = len(machines), len(mine) / ctx.num_workers, len(mine)
-        self.inside = next(group for group in [ctx.group(workers) for workers in machines] if group is not None)
-        self._senders = [ctx.group(senders) for senders in turns(machines)]
+        ranks_by_node = group_ranks_by_node(self._nodes)
+        local_ranks = next(workers for workers in ranks_by_node if ctx.rank in workers)
+        self.num_nodes, self.node_weight, self._local_size = (
+            len(ranks_by_node),
+            len(local_ranks) / ctx.num_workers,
+            len(local_ranks),
+        )
+        self.local_group = next(
+            group for group in [ctx.group(workers) for workers in ranks_by_node] if group is not None
+        )
+        self._leader_groups = [ctx.group(leaders) for leaders in rotate_node_leaders(ranks_by_node)]
         self._flat, self._works, self._turn = FlatTensors(parameters), list[dist.Work](), 0
         self.in_flight = False
 
-    def begin(self) -> None:
-        """Begin to average the models as they are now."""
-        self.in_flight, group = True, self._senders[self._turn]
+    def start(self) -> None:
+        """Start averaging a snapshot of the current models."""
+        self.in_flight, group = True, self._leader_groups[self._turn]
         if group is not None:
             self._flat.pack_parameters()
-            flats = [flat.mul_(self.part) for flat in self._flat.flats]
-            self._works = [begin_all_reduce(flat, group, dist.ReduceOp.SUM) for flat in flats]
+            flats = [flat.mul_(self.node_weight) for flat in self._flat.flats]
+            self._works = [start_all_reduce(flat, group, dist.ReduceOp.SUM) for flat in flats]
 
     def wait(self) -> None:
-        """Until the average is there. It stays in flight until it is merged."""
+        """Block until the all-reduce completes. `in_flight` stays true until `merge`."""
         wait_all(self._works)
         self._works.clear()
 
     @torch.no_grad()
-    def merge(self, kept: float) -> None:
-        """Wait, and take the average in; 0 keeps nothing of a machine's own model."""
+    def merge(self, local_weight: float) -> None:
+        """Wait for the average and blend it into the model. `local_weight=0` replaces the model."""
         self.wait()
-        sends, turn = self._senders[self._turn] is not None, self._turn
-        self._turn, self.in_flight = (turn + 1) % len(self._senders), False
-        if sends:
-            for parameter, average in self._flat.pairs():
-                parameter.lerp_(average, 1.0 - kept)
-        if self._size == 1:
+        is_leader, turn = self._leader_groups[self._turn] is not None, self._turn
+        self._turn, self.in_flight = (turn + 1) % len(self._leader_groups), False
+        if is_leader:
+            for parameter, average in self._flat.param_views():
+                parameter.lerp_(average, 1.0 - local_weight)
+        if self._local_size == 1:
             return
-        if sends:
+        if is_leader:
             self._flat.pack_parameters()
         for flat in self._flat.flats:
-            dist.broadcast(flat, group=self.inside, group_src=turn % self._size)
-        if not sends:
+            dist.broadcast(flat, group=self.local_group, group_src=turn % self._local_size)
+        if not is_leader:
             self._flat.unpack_parameters()
 
-    def now(self) -> None:
-        """All models become their average; what travels is dropped, as it would only undo progress."""
+    def average_now(self) -> None:
+        """Replace all models with their current average, discarding any stale one in flight."""
         self.wait()
-        self.begin()
-        self.merge(kept=0.0)
+        self.start()
+        self.merge(local_weight=0.0)
 
     def state_dict(self) -> dict[str, Any]:
-        """Whose turn it is, and what travels, once it has come."""
+        """Wait for any in-flight average and return it with the state of the leader rotation."""
         self.wait()
         return {"nodes": self._nodes, "turn": self._turn, "average": self._flat.flats if self.in_flight else None}
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
-        """False where the workers were in other machines when this was saved; then nothing is in flight."""
+        """Restore the state. Return False, restoring nothing, if the rank-to-node mapping has changed."""
         if state["nodes"] != self._nodes:
             return False
         self._turn, self.in_flight = state["turn"], state["average"] is not None

@@ -1,4 +1,4 @@
-"""What local updates share: workers train apart, and every `period` steps their models meet in an average."""
+"""Base classes for strategies that train locally and average models every `period` steps."""
 
 from __future__ import annotations
 
@@ -9,80 +9,88 @@ from typing import ClassVar
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import ModelAverage
-from geartrain.distributed.cost_terms import Merge as Merge
-from geartrain.distributed.exchange.schedule import Every
+from geartrain.distributed.cost_terms import MergeCost as MergeCost
+from geartrain.distributed.exchange.schedule import PeriodicSchedule
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
-from geartrain.training.core.buckets import trainable
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import Attachment, Loop
+from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.options import Count
-from geartrain.training.core.strategy import Effect, Needs, OnLostWorker, OnResize, Strategy
+from geartrain.training.core.strategy import OnLostWorker, OnResize, Requirements, Strategy, TrainingEffect
 
 
 @dataclass(frozen=True, kw_only=True)
 class ModelAveraging(Strategy):
-    """A method whose workers average their models every `period` steps. It says what merging moves in memory."""
+    """Base class for strategies whose workers average their models every `period` steps."""
 
-    effect: ClassVar[Effect] = "local"
-    needs: ClassVar[Needs] = Needs(attachable=True)
+    effect: ClassVar[TrainingEffect] = "local"
+    requirements: ClassVar[Requirements] = Requirements(attachable=True)
     on_lost_worker: ClassVar[OnLostWorker] = "survives"
     on_resize: ClassVar[OnResize] = "own"
 
     period: Count = 4
 
     @property
-    def cycle(self) -> int:
+    def cycle_steps(self) -> int:
         return self.period
 
     @property
     def hidden_steps(self) -> int:
-        """Steps that are taken while an average travels."""
+        """Number of training steps overlapped with each all-reduce."""
         return 0
 
     @abstractmethod
-    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
-        """What averaging a model of so many tensors moves in memory."""
+    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+        """Return the memory traffic of averaging a model with `num_tensors` parameters."""
 
-    def shares(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Sequence[int] | None:
-        """Samples of each worker; None for equal shares."""
+    def local_batch_sizes(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+    ) -> Sequence[int] | None:
+        """Return each worker's local batch size, or None for an equal split."""
         return None
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        shares = self.shares(workload, place, batch, model)
-        return cost_terms.local_updates(
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        batch_sizes = self.local_batch_sizes(workload, placement, batch, compute_model)
+        return cost_terms.periodic_averaging_cost(
             workload,
-            place,
-            cost_terms.slowest(workload, place, batch, model, buckets=False, dealt=shares),
-            model,
+            placement,
+            cost_terms.slowest_worker_compute(
+                workload, placement, batch, compute_model, buckets=False, batch_sizes=batch_sizes
+            ),
+            compute_model,
             period=self.period,
             hidden_steps=self.hidden_steps,
-            merge=self.merge_work(len(workload.parameters), place.num_workers),
+            merge=self.merge_cost(len(workload.parameters), placement.num_workers),
         )
 
 
-class Averaging(Attachment):
-    """Counts steps and samples, and ends with the models' average; a method adds when they are averaged, and how."""
+class AveragingHooks(StepHooks):
+    """Base hooks that count steps and average at the end. Subclasses add the periodic averaging."""
 
     saved: ClassVar[tuple[str, ...]] = ("_step", "_apart", "_average")
 
-    def __init__(self, ctx: Context, loop: Loop, schedule: Every, *, keep_sent: bool = False) -> None:
+    def __init__(
+        self, ctx: Context, loop: TrainingLoop, schedule: PeriodicSchedule, *, keep_sent: bool = False
+    ) -> None:
         self._loop, self._schedule = loop, schedule
-        self._average = ModelAverage(ctx, trainable(loop.model), keep_sent=keep_sent)
+        self._average = ModelAverage(ctx, trainable_parameters(loop.model), keep_sent=keep_sent)
         self._step = 0
         self._apart = False  # whether the models may differ
 
-    def gradients_ready(self) -> None:
-        self._average.count(self._loop.share())
+    def after_backward(self) -> None:
+        self._average.record_step(self._loop.batch_weight())
 
     def after_step(self) -> None:
         self._step += 1
         self._apart = True
 
     def finish(self) -> None:
-        """The models become their average. One that is in flight is dropped: it would only undo progress."""
+        """Replace all models with their average, discarding any stale one in flight."""
         if self._apart:
             self._average.drop()
             self._average.start()

@@ -1,1 +1,1 @@
-"""Collectives written out in sends and receives: one text for every engine, and the same bits on each."""
+"""Collectives built from sends and receives, with bitwise identical results on every engine."""

@@ -1,21 +1,19 @@
-"""All-reduce in two levels: within each node, between nodes, and within each node again.
+"""Two-level all-reduce over intra-node and inter-node rings.
 
-    reduce-scatter within a node -> all-reduce of every share between nodes -> all-gather within a node
+    intra-node reduce-scatter -> inter-node all-reduce of each shard -> intra-node all-gather
 
-all of them rings. With N nodes of L ranks each, a rank holds share i of its node after the first part, and sums it with
-the ranks i of the other nodes. Where nodes are not equal, L is the number of ranks of the smallest one; the others of a
-node hand everything to one of its first L before, and get the result after.
+With N nodes of L ranks, local rank i holds shard i after the first phase and all-reduces it with local rank i of the
+other nodes. If nodes differ in size, L is the smallest size, and each extra rank sends its tensor to one of the first L
+of its node and receives the result at the end. Summation follows ring order on every engine.
 
-Sums are in the order of the rings, on every engine.
+For M bytes that divide evenly, each rank sends 2 (L - 1)/L M within the node in 2 (L - 1) messages, and 2 (N - 1)/N M/L
+between nodes in 2 (N - 1) messages. A node's shared link carries 2 (N - 1)/N M. See
+`geartrain.perf.comm.p2p_collectives.p2p_traffic` for exact counts.
 
-Cost per rank, of M bytes, where all divides: 2 (L - 1)/L M within the node in 2 (L - 1) messages, 2 (N - 1)/N M/L
-between nodes in 2 (N - 1) messages; through the wire of a node that its ranks share, 2 (N - 1)/N M. Exactly:
-`geartrain.perf.comm.p2p_collectives.traffic`.
+    T = 2 (L - 1) (alpha_in + M/L / B_in) + 2 (N - 1) (alpha + M/N / B)        B: node link bandwidth
 
-    T = 2 (L - 1) (alpha_in + M/L / B_in) + 2 (N - 1) (alpha + M/N / B)        B: the wire of a node
-
-Use it where nodes have several ranks and the wires inside are much faster than those between: a ring over all ranks
-pays the latency between nodes N L - 1 times. With one rank in each node it is the ring.
+Use it when nodes have several ranks and intra-node links are much faster than inter-node links: a flat ring pays the
+inter-node latency N L - 1 times. With one rank per node it equals the ring.
 """
 
 from __future__ import annotations
@@ -27,35 +25,38 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed.collectives import ring
-from geartrain.distributed.collectives.messages import Team, whole
-from geartrain.perf.comm.p2p_collectives import hierarchy
+from geartrain.distributed.collectives.p2p import Subgroup, as_subgroup
+from geartrain.perf.comm.p2p_collectives import build_hierarchy
 
 
 def hierarchical_all_reduce(flat: Tensor, group: dist.ProcessGroup, nodes: Sequence[int]) -> None:
-    """`flat` becomes the sum over the ranks of the group.
+    """Sum `flat` in place over `group` with the two-level algorithm.
 
     Args:
-        flat: 1-D.
-        group: whose ranks sum.
-        nodes: the node of each group rank, as in `ctx.nodes`.
+        flat: 1-D tensor.
+        group: Process group.
+        nodes: Node of each group rank, as in `ctx.nodes`.
     """
-    everyone, ranks = whole(group), hierarchy(nodes)
+    all_ranks, ranks = as_subgroup(group), build_hierarchy(nodes)
     folds = ranks.folds()
-    for rank, takes in folds:
-        if rank == everyone.index:
-            everyone.send(flat, takes)
-            everyone.recv(flat, takes)
+    for rank, delegate in folds:
+        if rank == all_ranks.index:
+            all_ranks.send(flat, delegate)
+            all_ranks.recv(flat, delegate)
             return
-    taken = [rank for rank, takes in folds if takes == everyone.index]
-    incoming = torch.empty_like(flat) if taken else flat
-    for rank in taken:
-        everyone.recv(incoming, rank)
+    folded_ranks = [rank for rank, delegate in folds if delegate == all_ranks.index]
+    incoming = torch.empty_like(flat) if folded_ranks else flat
+    for rank in folded_ranks:
+        all_ranks.recv(incoming, rank)
         flat.add_(incoming)
-    place = next(number for number, node in enumerate(ranks.nodes) if everyone.index in node)
-    at = ranks.nodes[place].index(everyone.index)
-    inner = Team(group, ranks.nodes[place][: ranks.width], at)
-    ring.reduce_scatter_in_place(flat, inner, 0)
-    ring.all_reduce_in_place(ring.chunks(flat, ranks.width)[at], Team(group, [node[at] for node in ranks.nodes], place))
-    ring.all_gather_in_place(flat, inner, 0)
-    for rank in taken:
-        everyone.send(flat, rank)
+    node_index = next(number for number, node in enumerate(ranks.nodes) if all_ranks.index in node)
+    local_rank = ranks.nodes[node_index].index(all_ranks.index)
+    node_ranks = Subgroup(group, ranks.nodes[node_index][: ranks.width], local_rank)
+    ring.reduce_scatter_in_place(flat, node_ranks, 0)
+    ring.all_reduce_in_place(
+        ring.split_chunks(flat, ranks.width)[local_rank],
+        Subgroup(group, [node[local_rank] for node in ranks.nodes], node_index),
+    )
+    ring.all_gather_in_place(flat, node_ranks, 0)
+    for rank in folded_ranks:
+        all_ranks.send(flat, rank)

@@ -12,7 +12,7 @@ on their order, so all ranks, and all engines, have the same bits.
 
 Cost per rank that takes part, of M bytes: doubling log2 P messages of M; halving-doubling 2 log2 P messages and
 2 M (P - 1)/P bytes. Folding adds two rounds of M, which for large tensors is more than a ring needs.
-Exactly: `geartrain.perf.comm.p2p_collectives.traffic`.
+Exactly: `geartrain.perf.comm.p2p_collectives.p2p_traffic`.
 
 Use doubling for a few kilobytes, where only latencies count, halving-doubling for what lies between that and a ring.
 """
@@ -25,63 +25,65 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.messages import Team, whole
-from geartrain.perf.comm.algorithms import members
-from geartrain.training.core.buckets import even_cuts
+from geartrain.distributed.collectives.p2p import Subgroup, as_subgroup
+from geartrain.perf.comm.algorithms import power_of_two_ranks
+from geartrain.training.core.buckets import even_split_offsets
 
 
 def recursive_doubling_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
-    """`flat` becomes the sum over the ranks of the group, in the fewest rounds."""
-    _fold(flat, group, _double)
+    """Sum `flat` in place over `group` by recursive doubling, which takes the fewest rounds."""
+    _fold_to_power_of_two(flat, group, _recursive_doubling)
 
 
 def halving_doubling_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
-    """`flat` becomes the sum over the ranks of the group, in few rounds and with few bytes."""
-    _fold(flat, group, _halve_and_double)
+    """Sum `flat` in place over `group` by halving-doubling, which takes few rounds and few bytes."""
+    _fold_to_power_of_two(flat, group, _halve_and_double)
 
 
-def _fold(flat: Tensor, group: dist.ProcessGroup, recursion: Callable[[Tensor, Team], None]) -> None:
-    everyone = whole(group)
-    rank, (inside, extras) = everyone.index, members(everyone.size)
+def _fold_to_power_of_two(
+    flat: Tensor, group: dist.ProcessGroup, recursion: Callable[[Tensor, Subgroup], None]
+) -> None:
+    all_ranks = as_subgroup(group)
+    rank, (active_ranks, extras) = all_ranks.index, power_of_two_ranks(all_ranks.size)
     if rank in extras:
-        everyone.send(flat, rank + 1)
-        everyone.recv(flat, rank + 1)
+        all_ranks.send(flat, rank + 1)
+        all_ranks.recv(flat, rank + 1)
         return
-    takes_in = rank - 1 in extras
-    if takes_in:
+    has_folded_peer = rank - 1 in extras
+    if has_folded_peer:
         incoming = torch.empty_like(flat)
-        everyone.recv(incoming, rank - 1)
+        all_ranks.recv(incoming, rank - 1)
         flat.add_(incoming)
-    recursion(flat, Team(group, inside, inside.index(rank)))
-    if takes_in:
-        everyone.send(flat, rank - 1)
+    recursion(flat, Subgroup(group, active_ranks, active_ranks.index(rank)))
+    if has_folded_peer:
+        all_ranks.send(flat, rank - 1)
 
 
-def _double(flat: Tensor, team: Team) -> None:
+def _recursive_doubling(flat: Tensor, subgroup: Subgroup) -> None:
     incoming, distance = torch.empty_like(flat), 1
-    while distance < team.size:
-        partner = team.index ^ distance
-        team.exchange(flat, partner, incoming, partner)
+    while distance < subgroup.size:
+        partner = subgroup.index ^ distance
+        subgroup.exchange(flat, partner, incoming, partner)
         flat.add_(incoming)
         distance *= 2
 
 
-def _halve_and_double(flat: Tensor, team: Team) -> None:
-    cuts = even_cuts(flat.numel(), team.size)
-    incoming = torch.empty_like(flat[: cuts[-(-team.size // 2)]])  # the first half is the larger one
+def _halve_and_double(flat: Tensor, subgroup: Subgroup) -> None:
+    offsets = even_split_offsets(flat.numel(), subgroup.size)
+    incoming = torch.empty_like(flat[: offsets[-(-subgroup.size // 2)]])  # the first half is the larger one
 
-    def held(index: int, distance: int) -> Tensor:
-        """What this member holds once halves have been exchanged at this distance."""
+    def owned_slice(index: int, distance: int) -> Tensor:
+        """Return the slice that member `index` owns after the halving round at `distance`."""
         first = index - index % distance
-        return flat[cuts[first] : cuts[first + distance]]
+        return flat[offsets[first] : offsets[first + distance]]
 
-    distances = [1 << k for k in range(team.size.bit_length() - 1)]
+    distances = [1 << k for k in range(subgroup.size.bit_length() - 1)]
     for distance in reversed(distances):
-        partner = team.index ^ distance
-        mine = held(team.index, distance)
-        received = incoming[: mine.numel()]
-        team.exchange(held(partner, distance), partner, received, partner)
-        mine.add_(received)
+        partner = subgroup.index ^ distance
+        local = owned_slice(subgroup.index, distance)
+        received = incoming[: local.numel()]
+        subgroup.exchange(owned_slice(partner, distance), partner, received, partner)
+        local.add_(received)
     for distance in distances:
-        partner = team.index ^ distance
-        team.exchange(held(team.index, distance), partner, held(partner, distance), partner)
+        partner = subgroup.index ^ distance
+        subgroup.exchange(owned_slice(subgroup.index, distance), partner, owned_slice(partner, distance), partner)

@@ -1,10 +1,10 @@
-"""The table of our collectives, and the backend's own beside them under the same form of call.
+"""Registry of the point-to-point collectives and the backend's, with common signatures.
 
     all_reduce      f(flat, group)            reduce_scatter  f(output, flat, group)
     broadcast       f(flat, group, root)      all_gather      f(output, shard, group)
     reduce          f(flat, group, root)
 
-What each sends: `geartrain.perf.comm.p2p_collectives.traffic`, by the same names.
+`geartrain.perf.comm.p2p_collectives.p2p_traffic` gives each algorithm's traffic under the same name.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from functools import partial
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.common.errors import UnknownName
+from geartrain.common.errors import UnknownNameError
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
 from geartrain.distributed.collectives.hierarchical import hierarchical_all_reduce
 from geartrain.distributed.collectives.recursive import halving_doubling_all_reduce, recursive_doubling_all_reduce
@@ -23,7 +23,7 @@ from geartrain.distributed.collectives.ring import ring_all_gather, ring_all_red
 from geartrain.distributed.collectives.tree import tree_all_reduce, tree_broadcast, tree_reduce
 
 Collective = Callable[..., None]
-"""Takes its tensors, then the group; see the top of this module."""
+"""A collective function, called with its tensors followed by the process group."""
 
 ALGORITHMS: dict[str, dict[str, Collective]] = {
     "all_reduce": {
@@ -38,29 +38,29 @@ ALGORITHMS: dict[str, dict[str, Collective]] = {
     "broadcast": {"tree": tree_broadcast},
     "reduce": {"tree": tree_reduce},
 }
-"""Kind -> name -> function. "hierarchical" wants to know the nodes, too: `collective` tells it."""
+"""Collective functions by kind and algorithm. `get_collective` binds `nodes` for "hierarchical"."""
 
 NATIVE = "native"
-"""The name of the backend's own collective; its halves want shares of equal size."""
+"""Name of the backend's algorithm. Its reduce-scatter and all-gather require equal shards."""
 
 
-def collective(kind: str, name: str, nodes: Sequence[int] = ()) -> Collective:
-    """One of our collectives, or the backend's, ready to be called.
+def get_collective(kind: str, name: str, nodes: Sequence[int] = ()) -> Collective:
+    """Return the function that runs collective `kind` with algorithm `name`.
 
     Args:
-        kind, name: of `ALGORITHMS`; or `NATIVE` as the name.
-        nodes: the node of each rank of the group that it will be called with; "hierarchical" needs them.
+        kind, name: Keys of `ALGORITHMS`. `name` may also be `NATIVE`.
+        nodes: Node of each group rank. Required for "hierarchical".
 
     Example:
-        >>> collective("all_reduce", "ring").__name__
+        >>> get_collective("all_reduce", "ring").__name__
         'ring_all_reduce'
     """
     if kind not in ALGORITHMS:
-        raise UnknownName("collective of our own", kind, ALGORITHMS)
+        raise UnknownNameError("collective of our own", kind, ALGORITHMS)
     if name == NATIVE:
         return _NATIVE[kind]
     if name not in ALGORITHMS[kind]:
-        raise UnknownName(f"algorithm of {kind} of our own", name, [NATIVE, *ALGORITHMS[kind]])
+        raise UnknownNameError(f"algorithm of {kind} of our own", name, [NATIVE, *ALGORITHMS[kind]])
     function = ALGORITHMS[kind][name]
     return partial(function, nodes=tuple(nodes)) if name == "hierarchical" else function
 

@@ -10,7 +10,7 @@ themselves, k = 1 in an all-reduce, where every rank can then begin with its own
 c - k + 1, c - k + 2, ..., c - k + W (mod W), which no engine changes: results are the same to the bit.
 
 Cost per rank: W - 1 messages of one chunk for either half; M (W - 1)/W bytes when W divides the elements, of M bytes. A
-chunk without elements is no message. Exactly: `geartrain.perf.comm.p2p_collectives.traffic`.
+chunk without elements is no message. Exactly: `geartrain.perf.comm.p2p_collectives.p2p_traffic`.
 
 Use it for large tensors: no algorithm sends fewer bytes. For small ones the 2 (W - 1) latencies decide.
 
@@ -26,91 +26,91 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.messages import Team, whole
-from geartrain.training.core.buckets import even_cuts
+from geartrain.distributed.collectives.p2p import Subgroup, as_subgroup
+from geartrain.training.core.buckets import even_split_offsets
 
 
 def ring_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
-    """`flat` becomes the sum over the ranks of the group."""
-    all_reduce_in_place(flat, whole(group))
+    """Sum `flat` in place over `group` with the ring algorithm."""
+    all_reduce_in_place(flat, as_subgroup(group))
 
 
 def ring_reduce_scatter(output: Tensor, flat: Tensor, group: dist.ProcessGroup) -> None:
-    """`output` becomes the sum over ranks of chunk r, r this rank; `flat` is only read.
+    """Write the sum over ranks of this rank's chunk of `flat` to `output`.
 
     Args:
-        output: 1-D, as long as chunk r.
-        flat: 1-D, of any length.
-        group: whose ranks sum.
+        output: 1-D tensor with the length of this rank's chunk.
+        flat: 1-D tensor of any length. It is not modified.
+        group: Process group.
     """
-    team, parts = whole(group), chunks(flat, group.size())
-    size, rank = team.size, team.index
-    _check(output, parts[rank], "output", rank, flat.numel())
+    subgroup, parts = as_subgroup(group), split_chunks(flat, group.size())
+    size, rank = subgroup.size, subgroup.index
+    _check_chunk_shape(output, parts[rank], "output", rank, flat.numel())
     outgoing = parts[rank - 1]
-    spares = [torch.empty_like(parts[0]) for _ in range(min(2, size - 2))]
+    scratch = [torch.empty_like(parts[0]) for _ in range(min(2, size - 2))]
     for s in range(size - 1):
-        mine = parts[(rank - 2 - s) % size]
-        incoming = output if s == size - 2 else spares[s % 2][: mine.numel()]
-        _shift(outgoing, incoming, team)
-        incoming.add_(mine)
+        local_chunk = parts[(rank - 2 - s) % size]
+        incoming = output if s == size - 2 else scratch[s % 2][: local_chunk.numel()]
+        _shift(outgoing, incoming, subgroup)
+        incoming.add_(local_chunk)
         outgoing = incoming
     if size == 1:
         output.copy_(flat)
 
 
 def ring_all_gather(output: Tensor, shard: Tensor, group: dist.ProcessGroup) -> None:
-    """Chunk r of `output` becomes the `shard` of rank r, for all ranks.
+    """Gather the `shard` of each rank r into chunk r of `output`.
 
     Args:
         output: 1-D, of any length.
         shard: 1-D, as long as this rank's chunk of `output`; may be that chunk itself.
-        group: whose ranks give.
+        group: Process group.
     """
-    team = whole(group)
-    own = chunks(output, team.size)[team.index]
-    _check(shard, own, "shard", team.index, output.numel())
-    if shard.data_ptr() != own.data_ptr() or shard.is_meta:
-        own.copy_(shard)
-    all_gather_in_place(output, team, 0)
+    subgroup = as_subgroup(group)
+    local_chunk = split_chunks(output, subgroup.size)[subgroup.index]
+    _check_chunk_shape(shard, local_chunk, "shard", subgroup.index, output.numel())
+    if shard.data_ptr() != local_chunk.data_ptr() or shard.is_meta:
+        local_chunk.copy_(shard)
+    all_gather_in_place(output, subgroup, 0)
 
 
-def reduce_scatter_in_place(flat: Tensor, team: Team, k: int) -> None:
-    """Rank r ends with the sum in chunk r + k; its other chunks hold partial sums."""
-    parts, rank, size = chunks(flat, team.size), team.index, team.size
+def reduce_scatter_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
+    """Reduce-scatter `flat` so that rank r has the sum in chunk r + k and partial sums elsewhere."""
+    parts, rank, size = split_chunks(flat, subgroup.size), subgroup.index, subgroup.size
     incoming = torch.empty_like(parts[0])
     for s in range(size - 1):
         target = parts[(rank + k - 2 - s) % size]
         received = incoming[: target.numel()]
-        _shift(parts[(rank + k - 1 - s) % size], received, team)
+        _shift(parts[(rank + k - 1 - s) % size], received, subgroup)
         target.add_(received)
 
 
-def all_gather_in_place(flat: Tensor, team: Team, k: int) -> None:
-    """Every rank gets chunk r + k of each rank r."""
-    parts, rank, size = chunks(flat, team.size), team.index, team.size
+def all_gather_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
+    """All-gather `flat` in place, with rank r contributing chunk r + k."""
+    parts, rank, size = split_chunks(flat, subgroup.size), subgroup.index, subgroup.size
     for s in range(size - 1):
-        _shift(parts[(rank + k - s) % size], parts[(rank + k - 1 - s) % size], team)
+        _shift(parts[(rank + k - s) % size], parts[(rank + k - 1 - s) % size], subgroup)
 
 
-def all_reduce_in_place(flat: Tensor, team: Team) -> None:
-    """`ring_all_reduce` within a team."""
-    reduce_scatter_in_place(flat, team, 1)
-    all_gather_in_place(flat, team, 1)
+def all_reduce_in_place(flat: Tensor, subgroup: Subgroup) -> None:
+    """Run a ring all-reduce on `flat` within `subgroup`."""
+    reduce_scatter_in_place(flat, subgroup, 1)
+    all_gather_in_place(flat, subgroup, 1)
 
 
-def chunks(flat: Tensor, count: int) -> list[Tensor]:
-    """The chunks of a flat tensor, as views."""
-    return [flat[begin:end] for begin, end in itertools.pairwise(even_cuts(flat.numel(), count))]
+def split_chunks(flat: Tensor, count: int) -> list[Tensor]:
+    """Split a 1-D tensor into `count` views of nearly equal length."""
+    return [flat[begin:end] for begin, end in itertools.pairwise(even_split_offsets(flat.numel(), count))]
 
 
-def _shift(outgoing: Tensor, incoming: Tensor, team: Team) -> None:
+def _shift(outgoing: Tensor, incoming: Tensor, subgroup: Subgroup) -> None:
     """One round: send to the next rank, receive from the one before."""
-    team.exchange(outgoing, (team.index + 1) % team.size, incoming, (team.index - 1) % team.size)
+    subgroup.exchange(outgoing, (subgroup.index + 1) % subgroup.size, incoming, (subgroup.index - 1) % subgroup.size)
 
 
-def _check(given: Tensor, chunk: Tensor, name: str, rank: int, numel: int) -> None:
-    if given.shape != chunk.shape:
+def _check_chunk_shape(tensor: Tensor, chunk: Tensor, name: str, rank: int, numel: int) -> None:
+    if tensor.shape != chunk.shape:
         raise ValueError(
-            f"`{name}` of rank {rank} has shape {tuple(given.shape)}, but its chunk of {numel} elements is "
+            f"`{name}` of rank {rank} has shape {tuple(tensor.shape)}, but its chunk of {numel} elements is "
             f"{tuple(chunk.shape)}; the first chunks have one element more where it does not divide"
         )

@@ -1,12 +1,12 @@
-"""Coming together, and averaging, among those ranks of a group that are still there.
+"""Barrier and averaging among the surviving ranks of a process group.
 
-A rank whose process has died is noticed by whoever sends to it or receives from it: the connection breaks. So the
-lowest rank that is there can be found without asking anybody:
+Sending to or receiving from a dead rank raises, so the lowest live rank can be found without a coordinator:
 
-    root = 0, 1, ...:  send one element to it, and wait for its list of who is there;  an error: try the next
-    the root itself :  receive an element from every higher rank;  an error: it is not there;  send the list to the rest
+    other ranks: for root = 0, 1, ...: send one element and wait for the live ranks; on error try the next
+    root:        receive from every higher rank, treating an error as a death; send out the live ranks
 
-Cost: 2 messages per rank, n + 1 bytes. A rank that dies between the list and the end of `mean` is an error.
+This costs 2 messages and n + 1 bytes per rank. It is an error for a rank to die between this exchange and the end of
+`average_over_survivors`.
 """
 
 from __future__ import annotations
@@ -17,83 +17,83 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.perf.capture.accounting import uncharged
 
-BROKEN = (RuntimeError,)
-"""What torch raises where the connection to another rank breaks."""
+CONNECTION_ERRORS = (RuntimeError,)
+"""Exceptions that PyTorch raises when the connection to a peer breaks."""
 
 
-def survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int, ...]:
-    """Wait until all ranks that are still there have called it; their group ranks. The book-keeping is not charged."""
+def find_survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int, ...]:
+    """Block until all live ranks call this and return their group ranks. Bookkeeping is not charged."""
     with uncharged():
-        return _survivors(group, device)
+        return _find_survivors(group, device)
 
 
-def _survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int, ...]:
-    word = torch.ones(1, dtype=torch.uint8, device=device)
-    there = torch.zeros(group.size(), dtype=torch.uint8, device=device)
+def _find_survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int, ...]:
+    token = torch.ones(1, dtype=torch.uint8, device=device)
+    alive = torch.zeros(group.size(), dtype=torch.uint8, device=device)
     for root in range(group.rank()):
         try:
-            wait_all(post_send(word, root, group))
-            wait_all(post_recv(there, root, group))
-        except BROKEN:
+            wait_all(post_send(token, root, group))
+            wait_all(post_recv(alive, root, group))
+        except CONNECTION_ERRORS:
             continue
-        return _listed(there, group.size())
-    return _gather(group, word, there)
+        return _ranks_from_mask(alive, group.size())
+    return _gather_at_root(group, token, alive)
 
 
-def _gather(group: dist.ProcessGroup, word: Tensor, there: Tensor) -> tuple[int, ...]:
-    """The root's part."""
-    me = group.rank()
-    found = [me]
-    for other in range(me + 1, group.size()):
+def _gather_at_root(group: dist.ProcessGroup, token: Tensor, alive: Tensor) -> tuple[int, ...]:
+    """Collect a token from each live rank and send the mask of live ranks back."""
+    rank = group.rank()
+    alive_ranks = [rank]
+    for peer in range(rank + 1, group.size()):
         try:
-            wait_all(post_recv(word, other, group))
-        except BROKEN:
+            wait_all(post_recv(token, peer, group))
+        except CONNECTION_ERRORS:
             continue
-        found.append(other)
-    there[found] = 1
-    for other in found[1:]:
+        alive_ranks.append(peer)
+    alive[alive_ranks] = 1
+    for peer in alive_ranks[1:]:
         try:
-            wait_all(post_send(there, other, group))
-        except BROKEN:
+            wait_all(post_send(alive, peer, group))
+        except CONNECTION_ERRORS:
             continue
-    return tuple(found)
+    return tuple(alive_ranks)
 
 
-def _listed(there: Tensor, size: int) -> tuple[int, ...]:
-    # Without numbers nobody dies either.
-    return tuple(range(size)) if there.is_meta else tuple(torch.nonzero(there).flatten().tolist())
+def _ranks_from_mask(alive: Tensor, size: int) -> tuple[int, ...]:
+    # Ranks never die in a run on meta tensors.
+    return tuple(range(size)) if alive.is_meta else tuple(torch.nonzero(alive).flatten().tolist())
 
 
 @torch.no_grad()
-def mean(tensors: Iterable[Tensor], group: dist.ProcessGroup, there: Sequence[int]) -> None:
-    """Every tensor becomes its mean over those who are there: by one all-reduce each if nobody is missing.
+def average_over_survivors(tensors: Iterable[Tensor], group: dist.ProcessGroup, alive: Sequence[int]) -> None:
+    """Average each tensor in place over the live ranks, by all-reduce if no rank has died.
 
     Args:
-        tensors: the same on all ranks, contiguous.
-        group: whose ranks.
-        there: group ranks, as `survivors` has found them.
+        tensors: Contiguous tensors that match across ranks.
+        group: Process group.
+        alive: Group ranks returned by `find_survivors`.
     """
     for tensor in tensors:
-        if len(there) == group.size():
+        if len(alive) == group.size():
             dist.all_reduce(tensor, group=group)
         else:
-            _sum_at_the_first(tensor, group, there)
-        tensor.div_(len(there))
+            _all_reduce_via_root(tensor, group, alive)
+        tensor.div_(len(alive))
 
 
-def _sum_at_the_first(tensor: Tensor, group: dist.ProcessGroup, there: Sequence[int]) -> None:
-    """An all-reduce in a group with a dead rank breaks; messages between the living do not."""
-    root, rest = there[0], there[1:]
+def _all_reduce_via_root(tensor: Tensor, group: dist.ProcessGroup, alive: Sequence[int]) -> None:
+    """Sum with sends and receives, which still work when the group contains a dead rank."""
+    root, rest = alive[0], alive[1:]
     if group.rank() != root:
         wait_all(post_send(tensor, root, group))
         wait_all(post_recv(tensor, root, group))
         return
-    part = torch.empty_like(tensor)
-    for other in rest:
-        wait_all(post_recv(part, other, group))
-        tensor.add_(part)
-    for other in rest:
-        wait_all(post_send(tensor, other, group))
+    incoming = torch.empty_like(tensor)
+    for peer in rest:
+        wait_all(post_recv(incoming, peer, group))
+        tensor.add_(incoming)
+    for peer in rest:
+        wait_all(post_send(tensor, peer, group))

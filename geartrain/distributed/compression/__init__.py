@@ -1,1 +1,1 @@
-"""Codecs: what of a gradient goes on the wire, and in which bytes. One file per codec; the contract is in `base`."""
+"""Gradient compression codecs, one per module. `base` defines the interface."""

@@ -1,14 +1,14 @@
-"""`Codec`: what of a flat gradient goes on the wire, in which bytes, and whether these add up.
+"""The `Codec` interface for compressing flat gradient buckets.
 
-    encode   x                     -> payload          on every worker, of its own gradient
-    decode   payload               -> dense numbers    on every worker, of what came
+    encode   local gradient x  -> payload
+    decode   received payload  -> dense tensor
 
-Pure tensor code: the result depends on (x, state, random streams) alone. What a codec keeps between steps is in its
-state, which it may change in place; whoever calls it goes on with the state that comes back. Sizes do not depend on the
-numbers, so codecs run on meta tensors, and `wire_bytes` is exact.
+Results depend only on the gradient, the state and the generators. A codec may modify its state in place, and the caller
+must continue with the returned state. Sizes are data-independent, so codecs run on meta tensors and `payload_bytes` is
+exact.
 
-A loss that is not finite reaches the other workers in the first element of the first bucket. So that no codec drops
-it: where `x[0]` is not finite, the first element of what is decoded is not finite either.
+A non-finite loss is signaled to other workers in the first element of the first bucket. Every codec must preserve this:
+if `x[0]` is not finite, neither is the first decoded element.
 """
 
 from __future__ import annotations
@@ -21,23 +21,24 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch import Tensor
 
-Algebra = Literal["sum", "gather", "pairs"]
-"""What may be done with payloads on the way.
+PayloadAggregation = Literal["sum", "gather", "pairs"]
+"""The way payloads can be combined in transit.
 
-"sum": added element by element; "gather": only handed on; "pairs": (values, indices), which merge.
+"sum" payloads add elementwise, "gather" payloads can only be forwarded, and "pairs" payloads are `(values, indices)`
+that can be merged.
 """
 
-State = dict[str, Any]
-"""What a codec keeps of one bucket between steps: tensors by name."""
+CodecState = dict[str, Any]
+"""Named tensors that a codec keeps for one bucket between steps."""
 
 
 @dataclass(frozen=True)
-class Flat:
-    """The shape of a bucket: tensors one after another in a flat one.
+class BucketSpec:
+    """Describes a bucket: several tensors concatenated into one 1-D tensor.
 
     Attributes:
-        sizes: elements of each tensor, none of them zero.
-        dtype, device: of all of them.
+        sizes: Element count of each tensor, all nonzero.
+        dtype, device: Shared by all tensors.
     """
 
     sizes: tuple[int, ...]
@@ -52,8 +53,8 @@ class Flat:
     def element_size(self) -> int:
         return self.dtype.itemsize
 
-    def spread(self, scales: Tensor) -> Tensor:
-        """One number per tensor, repeated for each of its elements."""
+    def expand_scales(self, scales: Tensor) -> Tensor:
+        """Expand one scale per tensor to one per element, with shape `(numel,)`."""
         return torch.cat([scale.expand(size) for scale, size in zip(scales, self.sizes, strict=True)])
 
 
@@ -62,121 +63,126 @@ class Payload:
     """An encoded gradient.
 
     Attributes:
-        sent: what goes on the wire.
-        known: what decoding needs and all workers have already.
+        sent: Tensors that are transmitted.
+        shared: Tensors needed for decoding that every worker already has.
     """
 
     sent: tuple[Tensor, ...]
-    known: tuple[Tensor, ...] = ()
+    shared: tuple[Tensor, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)
-class Streams:
-    """Random numbers of a codec.
+class CodecGenerators:
+    """Random number generators for stochastic codecs.
 
     Attributes:
-        own: differ from worker to worker.
-        shared: the same on all workers, if all draw alike.
+        local: Differs between workers.
+        shared: Identical on all workers, provided that they make the same draws.
     """
 
-    own: torch.Generator
+    local: torch.Generator
     shared: torch.Generator
 
 
 class Codec(ABC):
-    """A frozen dataclass of settings.
+    """Base class for gradient compressors. Subclasses are frozen dataclasses of options.
 
     Attributes:
-        name: as on the command line.
-        keeps_rest: what was not delivered is kept for the next step, see `restore`.
-        most_workers: payloads of more workers than this cannot be summed.
+        name: Name on the command line.
+        keeps_residual: Whether undelivered values carry over to the next step. See `restore`.
+        max_workers: Largest number of workers whose payloads can be summed.
     """
 
     name: ClassVar[str]
-    keeps_rest: ClassVar[bool] = False
-    most_workers: ClassVar[int | None] = None
+    keeps_residual: ClassVar[bool] = False
+    max_workers: ClassVar[int | None] = None
 
     @property
     @abstractmethod
-    def algebra(self) -> Algebra:
-        """What may be done with the payloads on the way."""
+    def aggregation(self) -> PayloadAggregation:
+        """The way this codec's payloads can be combined in transit."""
 
-    def init(self, flat: Flat) -> State:
-        """The state of a bucket before the first step."""
+    def init_state(self, spec: BucketSpec) -> CodecState:
+        """Return the initial codec state for a bucket."""
         return {}
 
-    def agree(self, x: Tensor, flat: Flat, state: State) -> Tensor | None:
-        """Numbers of which all workers need the largest before they encode; None where there are none."""
+    def local_scales(self, x: Tensor, spec: BucketSpec, state: CodecState) -> Tensor | None:
+        """Return the values to max-reduce across workers before encoding, or None if there are none."""
         return None
 
     @abstractmethod
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        """What goes on the wire for a gradient.
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        """Compress a gradient bucket and return the payload and the new state.
 
         Args:
-            x: 1-D, as `flat` says; left as it is.
-            flat: its shape.
-            state: of this bucket.
-            streams: random numbers.
-            agreed: the maximum over the workers of what `agree` gave.
+            x: Gradient of shape `(spec.numel,)`. It is not modified.
+            spec: Layout of the bucket.
+            state: Codec state of the bucket.
+            generators: Random number generators.
+            shared_scales: Maximum of `local_scales` over workers.
         """
 
     @abstractmethod
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        """`out` becomes what a payload, or a sum of payloads, stands for."""
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        """Decompress a payload, or a sum of payloads, into `out`."""
 
     @abstractmethod
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        """`out` grows by alpha times what a payload stands for."""
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        """Add `alpha` times the decompressed payload to `out`."""
 
-    def conclude(self, total: Tensor) -> None:
-        """Make the global gradient of the sum of what was decoded, in place."""
+    def finalize(self, total: Tensor) -> None:
+        """Convert the sum of decoded payloads into the global gradient, in place."""
         return
 
-    def restore(self, undelivered: Payload, flat: Flat, state: State) -> State:
-        """Take back the part of an own payload that did not get into the sum; for codecs that `keeps_rest`."""
+    def restore(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
+        """Add the undelivered part of this worker's payload back to the residual, if `keeps_residual`."""
         return state
 
-    def state_bytes(self, flat: Flat) -> int:
-        """Bytes of the state of a bucket."""
+    def state_bytes(self, spec: BucketSpec) -> int:
+        """Return the size in bytes of the codec state for a bucket."""
         return 0
 
     @abstractmethod
-    def wire_bytes(self, flat: Flat) -> int:
-        """Bytes of a payload's `sent`: exact, without looking at data."""
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        """Return the exact, data-independent size in bytes of a payload's transmitted tensors."""
 
 
-def packed(parts: Sequence[Tensor]) -> Tensor:
-    """The bytes of tensors one after another, those of the widest type first."""
-    if len(parts) == 1:
-        return parts[0].view(torch.uint8)
-    return torch.cat([parts[k].view(torch.uint8) for k in _widest_first(parts)])
+def pack_bytes(tensors: Sequence[Tensor]) -> Tensor:
+    """Concatenate tensors into one uint8 buffer, widest dtype first."""
+    if len(tensors) == 1:
+        return tensors[0].view(torch.uint8)
+    return torch.cat([tensors[k].view(torch.uint8) for k in _widest_first(tensors)])
 
 
-def unpacked(flat: Tensor, like: Sequence[Tensor]) -> tuple[Tensor, ...]:
-    """Tensors like these ones out of their packed bytes: views, unless the bytes begin where their types cannot."""
-    found, begin = dict[int, Tensor](), 0
+def unpack_bytes(buffer: Tensor, like: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    """Split a `pack_bytes` buffer into tensors matching `like`. They are views unless misaligned."""
+    views, begin = dict[int, Tensor](), 0
     for k in _widest_first(like):
-        part = flat[begin : begin + like[k].nbytes]
+        part = buffer[begin : begin + like[k].nbytes]
         if part.storage_offset() % like[k].element_size():
-            part = part.clone()  # a wide type cannot begin anywhere
-        found[k] = part.view(like[k].dtype)
+            part = part.clone()  # Viewing as a wider dtype requires an aligned offset.
+        views[k] = part.view(like[k].dtype)
         begin += like[k].nbytes
-    return tuple(found[k] for k in range(len(like)))
+    return tuple(views[k] for k in range(len(like)))
 
 
-def _widest_first(parts: Sequence[Tensor]) -> list[int]:
-    return sorted(range(len(parts)), key=lambda k: -parts[k].element_size())
+def _widest_first(tensors: Sequence[Tensor]) -> list[int]:
+    return sorted(range(len(tensors)), key=lambda k: -tensors[k].element_size())
 
 
-def at_least_single(dtype: torch.dtype) -> torch.dtype:
-    """The type, or fp32 where it is narrower: to draw in, since in a narrow one draws are too coarse to be unbiased."""
+def at_least_fp32(dtype: torch.dtype) -> torch.dtype:
+    """Promote `dtype` to at least float32. Random draws in narrower dtypes are biased."""
     return torch.promote_types(dtype, torch.float32)
 
 
-def bad_news(x: Tensor) -> Tensor:
-    """0, or NaN where some element is not finite; 1-D with one element."""
+def nan_if_nonfinite(x: Tensor) -> Tensor:
+    """Return a tensor of shape `(1,)` that is NaN if `x` has a non-finite element, and 0 otherwise."""
     total = x.sum().view(1)
     return total - total

@@ -1,7 +1,4 @@
-"""Small whole numbers packed into bytes, so many bits each and not one more.
-
-bytes = ceil(count * bits / 8);    the first number in the lowest bits
-"""
+"""Bit packing of small integers into `ceil(count * bits / 8)` bytes, lowest bits first."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from torch import Tensor
 
 
 def packed_size(count: int, bits: int) -> int:
-    """Bytes that so many numbers take."""
+    """Return the bytes needed for `count` integers of `bits` bits each."""
     return -(-count * bits // 8)
 
 
@@ -34,7 +31,7 @@ def pack(codes: Tensor, bits: int) -> Tensor:
 
 
 def unpack(data: Tensor, count: int, bits: int) -> Tensor:
-    """The first `count` numbers in packed bytes; uint8."""
+    """Return the first `count` integers packed in `data`, as a uint8 tensor."""
     if bits == 8:
         return data
     if 8 % bits:

@@ -1,9 +1,7 @@
-"""Dense: every number, as it is or in a narrower type.
+"""Dense codecs, which send every element either unchanged or cast to fp16 or bf16.
 
-    none   x            fp16, bf16   x rounded to the type; sums are made in it, too
-
-fp16 holds whole numbers up to 2048 exactly and ends at 65504, beyond which a sum is infinite and the run stops; bf16
-holds them up to 256 and ends where fp32 does.
+Sums are computed in the cast dtype. fp16 represents integers exactly up to 2048 and overflows above 65504, which stops
+the run. bf16 represents them exactly up to 256 and has the range of fp32.
 """
 
 from __future__ import annotations
@@ -14,35 +12,47 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Dense(Codec):
-    """The numbers themselves; nothing is copied."""
+    """Identity codec that sends the gradient without compressing or copying it."""
 
     name: ClassVar[str] = "none"
-    algebra: ClassVar[Algebra] = "sum"
+    aggregation: ClassVar[PayloadAggregation] = "sum"
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
         return Payload((x,)), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         if payload.sent[0] is not out:
             out.copy_(payload.sent[0])
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         out.add_(payload.sent[0], alpha=alpha)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return flat.numel * flat.element_size
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return spec.numel * spec.element_size
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cast(Codec):
-    """The numbers in another type.
+    """Codec that casts the gradient to a 16-bit dtype.
 
     Costs half the bytes of fp32, and a pass over the gradient on either side.
 
@@ -50,7 +60,7 @@ class Cast(Codec):
         dtype: float16 or bfloat16.
     """
 
-    algebra: ClassVar[Algebra] = "sum"
+    aggregation: ClassVar[PayloadAggregation] = "sum"
 
     dtype: torch.dtype
 
@@ -59,15 +69,20 @@ class Cast(Codec):
         return "fp16" if self.dtype is torch.float16 else "bf16"
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        return Payload((x.to(self.dtype, copy=True),)), state  # x is left as it is, also if it has the type
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        return Payload((x.to(self.dtype, copy=True),)), state  # Copy so that the all-reduce never modifies x.
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(payload.sent[0])
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         out.add_(payload.sent[0], alpha=alpha)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return flat.numel * self.dtype.itemsize
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return spec.numel * self.dtype.itemsize

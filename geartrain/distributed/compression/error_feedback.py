@@ -1,4 +1,4 @@
-"""Error feedback: what a codec leaves out is added to the next gradient.
+"""Error feedback, which adds the compression error to the next gradient.
 
 u = x + e,   send C(u),   e <- u - C(u)          so that  sent + new e = x + old e
 """
@@ -11,59 +11,71 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ErrorFeedback(Codec):
-    """A codec that forgets nothing.
+    """Wraps a lossy codec and carries its compression error over to the next step.
 
-    Costs a copy of the gradient as memory, and two passes over it. The equation above holds to the bit where the codec
-    sends numbers as they are or rounds them once (top-k, random-k, fp16, bf16), and to rounding elsewhere.
+    Costs one gradient copy of memory and two passes over it. `sent + new residual = x + old residual` holds bitwise for
+    top-k, random-k, fp16 and bf16, and up to rounding otherwise.
 
     Args:
-        inner: the codec that leaves something out.
+        inner: The lossy codec.
     """
 
-    keeps_rest: ClassVar[bool] = True
+    keeps_residual: ClassVar[bool] = True
 
     inner: Codec
 
     @property
-    def name(self) -> str:  # type: ignore[override]  # that of what it wraps
+    def name(self) -> str:  # type: ignore[override]  # derived from the inner codec
         return f"error_feedback({self.inner.name})"
 
     @property
-    def algebra(self) -> Algebra:
-        return self.inner.algebra
+    def aggregation(self) -> PayloadAggregation:
+        return self.inner.aggregation
 
-    def init(self, flat: Flat) -> State:
-        residual = torch.zeros(flat.numel, dtype=flat.dtype, device=flat.device)
-        return {"residual": residual, "inner": self.inner.init(flat)}
+    def init_state(self, spec: BucketSpec) -> CodecState:
+        residual = torch.zeros(spec.numel, dtype=spec.dtype, device=spec.device)
+        return {"residual": residual, "inner": self.inner.init_state(spec)}
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
         residual = state["residual"].add_(x)
-        payload, inner = self.inner.encode(residual, flat, state["inner"], streams, agreed)
-        self.inner.add(payload, flat, residual, -1.0)
+        payload, inner = self.inner.encode(residual, spec, state["inner"], generators, shared_scales)
+        self.inner.add(payload, spec, residual, -1.0)
         return payload, {"residual": residual, "inner": inner}
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        self.inner.decode(payload, flat, out)
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        self.inner.decode(payload, spec, out)
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        self.inner.add(payload, flat, out, alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        self.inner.add(payload, spec, out, alpha)
 
-    def conclude(self, total: Tensor) -> None:
-        self.inner.conclude(total)
+    def finalize(self, total: Tensor) -> None:
+        self.inner.finalize(total)
 
-    def restore(self, undelivered: Payload, flat: Flat, state: State) -> State:
-        self.inner.add(undelivered, flat, state["residual"])
+    def restore(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
+        self.inner.add(undelivered, spec, state["residual"])
         return state
 
-    def state_bytes(self, flat: Flat) -> int:
-        return flat.numel * flat.element_size + self.inner.state_bytes(flat)
+    def state_bytes(self, spec: BucketSpec) -> int:
+        return spec.numel * spec.element_size + self.inner.state_bytes(spec)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return self.inner.wire_bytes(flat)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return self.inner.payload_bytes(spec)

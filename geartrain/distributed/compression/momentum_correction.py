@@ -13,62 +13,74 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class MomentumCorrection(Codec):
-    """Error feedback for sparse codecs that keeps momentum right: a number that is sent late has its momentum with it.
+    """Error feedback for sparse codecs that accumulates momentum locally, before sparsification.
 
-    Takes the place of the optimizer's momentum, which would count it twice.
+    It replaces the optimizer's momentum, which would otherwise be applied twice.
 
     Costs two copies of the gradient as memory.
 
     Args:
-        inner: a codec of (values, places).
-        momentum: m, in (0, 1).
+        inner: A codec with `(values, indices)` payloads.
+        momentum: Momentum factor in (0, 1).
     """
 
-    keeps_rest: ClassVar[bool] = True
+    keeps_residual: ClassVar[bool] = True
 
     inner: Codec
     momentum: float
 
     @property
-    def name(self) -> str:  # type: ignore[override]  # that of what it wraps
+    def name(self) -> str:  # type: ignore[override]  # derived from the inner codec
         return f"momentum_correction({self.inner.name})"
 
     @property
-    def algebra(self) -> Algebra:
-        return self.inner.algebra
+    def aggregation(self) -> PayloadAggregation:
+        return self.inner.aggregation
 
-    def init(self, flat: Flat) -> State:
-        zeros = torch.zeros(flat.numel, dtype=flat.dtype, device=flat.device)
-        return {"velocity": zeros, "residual": zeros.clone(), "inner": self.inner.init(flat)}
+    def init_state(self, spec: BucketSpec) -> CodecState:
+        zeros = torch.zeros(spec.numel, dtype=spec.dtype, device=spec.device)
+        return {"velocity": zeros, "residual": zeros.clone(), "inner": self.inner.init_state(spec)}
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
         velocity = state["velocity"].mul_(self.momentum).add_(x)
         residual = state["residual"].add_(velocity)
-        payload, inner = self.inner.encode(residual, flat, state["inner"], streams, agreed)
-        places = payload.sent[1]
-        residual.index_fill_(0, places.long(), 0)
-        velocity.index_fill_(0, places.long(), 0)
+        payload, inner = self.inner.encode(residual, spec, state["inner"], generators, shared_scales)
+        indices = payload.sent[1]
+        residual.index_fill_(0, indices.long(), 0)
+        velocity.index_fill_(0, indices.long(), 0)
         return payload, {"velocity": velocity, "residual": residual, "inner": inner}
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        self.inner.decode(payload, flat, out)
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        self.inner.decode(payload, spec, out)
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        self.inner.add(payload, flat, out, alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        self.inner.add(payload, spec, out, alpha)
 
-    def restore(self, undelivered: Payload, flat: Flat, state: State) -> State:
-        self.inner.add(undelivered, flat, state["residual"])
+    def restore(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
+        self.inner.add(undelivered, spec, state["residual"])
         return state
 
-    def state_bytes(self, flat: Flat) -> int:
-        return 2 * flat.numel * flat.element_size + self.inner.state_bytes(flat)
+    def state_bytes(self, spec: BucketSpec) -> int:
+        return 2 * spec.numel * spec.element_size + self.inner.state_bytes(spec)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return self.inner.wire_bytes(flat)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return self.inner.payload_bytes(spec)

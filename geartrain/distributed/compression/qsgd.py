@@ -14,12 +14,20 @@ import torch
 from torch import Tensor
 
 from geartrain.distributed.compression import bits
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams, at_least_single
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+    at_least_fp32,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
-class QSGD(Codec):
-    """A sign and a level per number, a norm per block.
+class QSGDCodec(Codec):
+    """Stochastic quantizer that sends a sign and a level per element and a norm per block.
 
     Costs 1 + ceil(log2(s + 1)) bits per number and one number per block, without entropy coding.
 
@@ -29,49 +37,55 @@ class QSGD(Codec):
     """
 
     name: ClassVar[str] = "qsgd"
-    algebra: ClassVar[Algebra] = "gather"
+    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     levels: int = 7
     block_size: int = 512
 
     @property
-    def width(self) -> int:
+    def bits_per_element(self) -> int:
         """Bits per number."""
         return 1 + self.levels.bit_length()
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
         norms = torch.linalg.vector_norm(self._blocks(x), dim=1)
-        wide = at_least_single(x.dtype)
-        steps = (norms.to(wide) / self.levels).clamp_(min=torch.finfo(wide).tiny)  # a block of zeros has none
-        ratio = x.abs().to(wide).div_(self._spread(steps, flat))
-        ratio.add_(torch.rand(flat.numel, dtype=wide, generator=streams.own, device=x.device))
+        compute_dtype = at_least_fp32(x.dtype)
+        # Avoid dividing by zero.
+        steps = (norms.to(compute_dtype) / self.levels).clamp_(min=torch.finfo(compute_dtype).tiny)
+        ratio = x.abs().to(compute_dtype).div_(self._expand_blocks(steps, spec))
+        ratio.add_(torch.rand(spec.numel, dtype=compute_dtype, generator=generators.local, device=x.device))
         levels = ratio.floor_().clamp_(max=self.levels).to(torch.uint8)  # rounding can lift a ratio above s
-        codes = levels + (x < 0).to(torch.uint8) * 2 ** (self.width - 1)
-        return Payload((norms, bits.pack(codes, self.width))), state
+        codes = levels + (x < 0).to(torch.uint8) * 2 ** (self.bits_per_element - 1)
+        return Payload((norms, bits.pack(codes, self.bits_per_element))), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        out.copy_(self._values(payload, flat))
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        out.copy_(self._dequantize(payload, spec))
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._values(payload, flat), alpha=alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        out.add_(self._dequantize(payload, spec), alpha=alpha)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        norms = -(-flat.numel // self.block_size)
-        return norms * flat.element_size + bits.packed_size(flat.numel, self.width)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        norms = -(-spec.numel // self.block_size)
+        return norms * spec.element_size + bits.packed_size(spec.numel, self.bits_per_element)
 
-    def _values(self, payload: Payload, flat: Flat) -> Tensor:
+    def _dequantize(self, payload: Payload, flat: BucketSpec) -> Tensor:
         norms, data = payload.sent
-        codes = bits.unpack(data, flat.numel, self.width)
-        values: Tensor = (codes & (2 ** (self.width - 1) - 1)).to(flat.dtype)
-        values.mul_(self._spread(norms / self.levels, flat))
-        return values.mul_(1 - 2 * (codes >> (self.width - 1)).to(flat.dtype))
+        codes = bits.unpack(data, flat.numel, self.bits_per_element)
+        values: Tensor = (codes & (2 ** (self.bits_per_element - 1) - 1)).to(flat.dtype)
+        values.mul_(self._expand_blocks(norms / self.levels, flat))
+        return values.mul_(1 - 2 * (codes >> (self.bits_per_element - 1)).to(flat.dtype))
 
     def _blocks(self, x: Tensor) -> Tensor:
-        missing = -x.numel() % self.block_size
-        return (torch.cat([x, x.new_zeros(missing)]) if missing else x).view(-1, self.block_size)
+        padding = -x.numel() % self.block_size
+        return (torch.cat([x, x.new_zeros(padding)]) if padding else x).view(-1, self.block_size)
 
-    def _spread(self, numbers: Tensor, flat: Flat) -> Tensor:
-        """A number per block, repeated for each of its elements."""
+    def _expand_blocks(self, numbers: Tensor, flat: BucketSpec) -> Tensor:
+        """Expand one value per block to one per element."""
         return numbers.unsqueeze(1).expand(-1, self.block_size).reshape(-1)[: flat.numel]

@@ -1,6 +1,6 @@
-"""Random-k: the numbers at k places that all workers draw alike.
+"""Random-k sparsification, with the same random indices on every worker.
 
-k = max(1, floor(density * n)),   S = k places from a seed that all workers share,   payload x_S, or n/k x_S
+k = max(1, floor(density * n)),   S = k indices from a shared seed,   payload x_S, or n/k x_S
 """
 
 from __future__ import annotations
@@ -11,52 +11,65 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams, bad_news
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+    nan_if_nonfinite,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RandomK(Codec):
-    """Values without places: everybody knows these, so payloads add up and can be all-reduced.
+    """Sends the values at k shared random indices, so payloads can be all-reduced.
 
-    Costs k elements. Drawing the places is a permutation of the bucket.
+    Costs k elements, and one random permutation of the bucket to draw the indices.
 
     Args:
-        density: share of the elements that is sent, in (0, 1].
-        unbiased: scale by n/k, so that the mean over many draws is x. Not with error feedback, which sends the rest
-            later.
+        density: Fraction of elements to send, in (0, 1].
+        unbiased: Scale by n/k so that the expectation is x. Do not combine with error feedback, which sends the
+            remainder later.
     """
 
     name: ClassVar[str] = "random_k"
-    algebra: ClassVar[Algebra] = "sum"
+    aggregation: ClassVar[PayloadAggregation] = "sum"
 
     density: float = 0.01
     unbiased: bool = True
 
-    def count(self, flat: Flat) -> int:
-        """How many elements are sent."""
-        return max(1, int(self.density * flat.numel))
+    def num_selected(self, spec: BucketSpec) -> int:
+        """Return k, the number of elements sent."""
+        return max(1, int(self.density * spec.numel))
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        values, places = self.pick(x, streams.shared)
-        if self.unbiased and len(places) < flat.numel:
-            values.mul_(flat.numel / len(places))
-        return Payload((values,), (places,)), state
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        values, indices = self.sample(x, generators.shared)
+        if self.unbiased and len(indices) < spec.numel:
+            values.mul_(spec.numel / len(indices))
+        return Payload((values,), (indices,)), state
 
-    def pick(self, x: Tensor, shared: torch.Generator) -> tuple[Tensor, Tensor]:
-        """Values of a flat tensor at random places, and the places."""
-        places = torch.randperm(x.numel(), generator=shared, device=x.device)[: max(1, int(self.density * x.numel()))]
-        return x[places].add_(bad_news(x[:1])), places
+    def sample(self, x: Tensor, shared: torch.Generator) -> tuple[Tensor, Tensor]:
+        """Return `(values, indices)` of a random subset of the 1-D tensor `x`."""
+        indices = torch.randperm(x.numel(), generator=shared, device=x.device)[: max(1, int(self.density * x.numel()))]
+        return x[indices].add_(nan_if_nonfinite(x[:1])), indices
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.zero_()
-        self.add(payload, flat, out)
+        self.add(payload, spec, out)
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         values = payload.sent[0]
-        out.index_add_(0, payload.known[0], values, alpha=alpha)
-        out[:1].add_(bad_news(values))
+        out.index_add_(0, payload.shared[0], values, alpha=alpha)
+        out[:1].add_(nan_if_nonfinite(values))
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return self.count(flat) * flat.element_size
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return self.num_selected(spec) * spec.element_size

@@ -13,41 +13,53 @@ import torch
 from torch import Tensor
 
 from geartrain.distributed.compression import bits
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sign(Codec):
-    """A vote per number: the result is the sign that most workers have.
+    """Sends the sign of each element and takes a majority vote across workers.
 
-    Costs one bit per number, and one that says whether the first one is finite.
+    Costs one bit per element, plus one that flags a non-finite first element.
     """
 
     name: ClassVar[str] = "sign"
-    algebra: ClassVar[Algebra] = "gather"
+    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
         votes = torch.cat([x >= 0, ~x[:1].isfinite()]).to(torch.uint8)
         return Payload((bits.pack(votes, 1),)), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        out.copy_(self._values(payload, flat))
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        out.copy_(self._dequantize(payload, spec))
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._values(payload, flat), alpha=alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        out.add_(self._dequantize(payload, spec), alpha=alpha)
 
-    def conclude(self, total: Tensor) -> None:
-        news = total[:1] - total[:1]
+    def finalize(self, total: Tensor) -> None:
+        nan_flag = total[:1] - total[:1]
         total.sign_()
-        total[:1].add_(news)  # the sign of NaN is 0
+        total[:1].add_(nan_flag)  # the sign of NaN is 0
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return bits.packed_size(flat.numel + 1, 1)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return bits.packed_size(spec.numel + 1, 1)
 
-    def _values(self, payload: Payload, flat: Flat) -> Tensor:
-        votes = bits.unpack(payload.sent[0], flat.numel + 1, 1).to(flat.dtype)
+    def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
+        votes = bits.unpack(payload.sent[0], spec.numel + 1, 1).to(spec.dtype)
         signs = votes[:-1].mul_(2).sub_(1)
         signs[:1].div_(1 - votes[-1:])  # infinite where the last bit says so
         return signs
@@ -55,30 +67,35 @@ class Sign(Codec):
 
 @dataclass(frozen=True, kw_only=True)
 class ScaledSign(Codec):
-    """The signs and the mean size of each tensor; made for error feedback.
+    """Sends signs and each tensor's mean magnitude. Intended for use with error feedback.
 
     Costs one bit per number and one number per tensor.
     """
 
     name: ClassVar[str] = "scaled_sign"
-    algebra: ClassVar[Algebra] = "gather"
+    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        scales = torch.stack([part.mean() for part in x.abs().split(list(flat.sizes))])
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        scales = torch.stack([part.mean() for part in x.abs().split(list(spec.sizes))])
         return Payload((scales, bits.pack((x >= 0).to(torch.uint8), 1))), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        out.copy_(self._values(payload, flat))
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        out.copy_(self._dequantize(payload, spec))
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._values(payload, flat), alpha=alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        out.add_(self._dequantize(payload, spec), alpha=alpha)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return len(flat.sizes) * flat.element_size + bits.packed_size(flat.numel, 1)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return len(spec.sizes) * spec.element_size + bits.packed_size(spec.numel, 1)
 
-    def _values(self, payload: Payload, flat: Flat) -> Tensor:
+    def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         scales, data = payload.sent
-        signs = bits.unpack(data, flat.numel, 1).to(flat.dtype).mul_(2).sub_(1)
-        return signs.mul_(flat.spread(scales))
+        signs = bits.unpack(data, spec.numel, 1).to(spec.dtype).mul_(2).sub_(1)
+        return signs.mul_(spec.expand_scales(scales))

@@ -14,79 +14,97 @@ import torch
 from torch import Tensor
 
 from geartrain.distributed.compression import bits
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams, at_least_single
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+    at_least_fp32,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
-class TernGrad(Codec):
-    """Each worker has scales of its own.
+class TernGradCodec(Codec):
+    """Ternary quantizer in which each worker uses its own scales.
 
     Costs 2 bits per number and one number per tensor.
     """
 
     name: ClassVar[str] = "terngrad"
-    algebra: ClassVar[Algebra] = "gather"
+    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        scales = largest(x, flat)
-        codes = _ternary(x, flat.spread(scales), streams).add_(1).to(torch.uint8)
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        scales = max_abs_per_tensor(x, spec)
+        codes = _ternarize(x, spec.expand_scales(scales), generators).add_(1).to(torch.uint8)
         return Payload((scales, bits.pack(codes, 2))), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        out.copy_(self._values(payload, flat))
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        out.copy_(self._dequantize(payload, spec))
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._values(payload, flat), alpha=alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        out.add_(self._dequantize(payload, spec), alpha=alpha)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return len(flat.sizes) * flat.element_size + bits.packed_size(flat.numel, 2)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return len(spec.sizes) * spec.element_size + bits.packed_size(spec.numel, 2)
 
-    def _values(self, payload: Payload, flat: Flat) -> Tensor:
+    def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         scales, data = payload.sent
-        signs = bits.unpack(data, flat.numel, 2).to(flat.dtype).sub_(1)
-        return signs.mul_(flat.spread(scales))
+        signs = bits.unpack(data, spec.numel, 2).to(spec.dtype).sub_(1)
+        return signs.mul_(spec.expand_scales(scales))
 
 
 @dataclass(frozen=True, kw_only=True)
-class SharedTernGrad(Codec):
-    """All workers use the largest of their scales, so that payloads add up.
+class SharedTernGradCodec(Codec):
+    """Ternary quantizer that uses the maximum scale over workers, so payloads can be all-reduced.
 
-    Costs a byte per number, because sums must fit, and an all-reduce of one number per tensor before.
+    Costs one byte per element, so that sums fit, and a preceding all-reduce of one scale per tensor.
     """
 
     name: ClassVar[str] = "terngrad_shared"
-    algebra: ClassVar[Algebra] = "sum"
-    most_workers: ClassVar[int | None] = 127
+    aggregation: ClassVar[PayloadAggregation] = "sum"
+    max_workers: ClassVar[int | None] = 127
 
-    def agree(self, x: Tensor, flat: Flat, state: State) -> Tensor | None:
-        # Not every backend's maximum hands NaN on; infinity it must.
-        return largest(x, flat).nan_to_num_(nan=torch.inf, posinf=torch.inf)
+    def local_scales(self, x: Tensor, spec: BucketSpec, state: CodecState) -> Tensor | None:
+        # Not every backend's MAX propagates NaN, but all propagate infinity.
+        return max_abs_per_tensor(x, spec).nan_to_num_(nan=torch.inf, posinf=torch.inf)
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        assert agreed is not None, "it asks for an agreement"
-        signs = _ternary(x, flat.spread(agreed), streams).to(torch.int8)
-        return Payload((signs,), (agreed,)), state
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        assert shared_scales is not None, "this codec requires shared scales"
+        signs = _ternarize(x, spec.expand_scales(shared_scales), generators).to(torch.int8)
+        return Payload((signs,), (shared_scales,)), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
-        out.copy_(payload.sent[0]).mul_(flat.spread(payload.known[0]))
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        out.copy_(payload.sent[0]).mul_(spec.expand_scales(payload.shared[0]))
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(payload.sent[0] * flat.spread(payload.known[0]), alpha=alpha)
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        out.add_(payload.sent[0] * spec.expand_scales(payload.shared[0]), alpha=alpha)
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return flat.numel
-
-
-def largest(x: Tensor, flat: Flat) -> Tensor:
-    """The largest size in each tensor."""
-    return torch.stack([part.max() for part in x.abs().split(list(flat.sizes))])
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return spec.numel
 
 
-def _ternary(x: Tensor, scales: Tensor, streams: Streams) -> Tensor:
-    """-1, 0 or 1, in the type of x."""
-    drawn = torch.rand(x.numel(), dtype=at_least_single(x.dtype), generator=streams.own, device=x.device)
-    return x.sign().mul_(drawn.mul_(scales) < x.abs())
+def max_abs_per_tensor(x: Tensor, spec: BucketSpec) -> Tensor:
+    """Return the maximum absolute value of each tensor in the bucket."""
+    return torch.stack([part.max() for part in x.abs().split(list(spec.sizes))])
+
+
+def _ternarize(x: Tensor, scales: Tensor, generators: CodecGenerators) -> Tensor:
+    """Stochastically round `x / scales` to -1, 0 or 1, in the dtype of `x`."""
+    uniform = torch.rand(x.numel(), dtype=at_least_fp32(x.dtype), generator=generators.local, device=x.device)
+    return x.sign().mul_(uniform.mul_(scales) < x.abs())

@@ -1,6 +1,6 @@
-"""Top-k: the k numbers that are largest in size, with their places.
+"""Top-k sparsification by magnitude.
 
-k = max(1, floor(density * n)),   S = places of the k largest |x|,   payload (x_S, S)
+k = max(1, floor(density * n)),   S = indices of the k largest |x|,   payload (x_S, S)
 """
 
 from __future__ import annotations
@@ -11,15 +11,23 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, State, Streams, bad_news
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    CodecGenerators,
+    CodecState,
+    Payload,
+    PayloadAggregation,
+    nan_if_nonfinite,
+)
 
-INDEX = torch.int32
-"""Type of a place on the wire: enough for buckets of two thousand million elements."""
+INDEX_DTYPE = torch.int32
+"""Dtype of transmitted indices, sufficient for buckets of two billion elements."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class TopK(Codec):
-    """The largest numbers of a bucket and where they stand.
+class TopKCodec(Codec):
+    """Sends the k largest-magnitude elements of a bucket with their indices.
 
     Costs k (element + 4) bytes: for fp32 twice what the values alone take. Choosing reads the bucket several times, and
     on accelerators takes about as long as sorting it.
@@ -29,29 +37,34 @@ class TopK(Codec):
     """
 
     name: ClassVar[str] = "top_k"
-    algebra: ClassVar[Algebra] = "pairs"
+    aggregation: ClassVar[PayloadAggregation] = "pairs"
 
     density: float = 0.01
 
-    def count(self, flat: Flat) -> int:
-        """How many elements are sent."""
-        return max(1, int(self.density * flat.numel))
+    def num_selected(self, spec: BucketSpec) -> int:
+        """Return k, the number of elements sent."""
+        return max(1, int(self.density * spec.numel))
 
     def encode(
-        self, x: Tensor, flat: Flat, state: State, streams: Streams, agreed: Tensor | None = None
-    ) -> tuple[Payload, State]:
-        places = x.abs().topk(self.count(flat), sorted=False).indices
-        values = x[places].add_(bad_news(x[:1]))
-        return Payload((values, places.to(INDEX))), state
+        self,
+        x: Tensor,
+        spec: BucketSpec,
+        state: CodecState,
+        generators: CodecGenerators,
+        shared_scales: Tensor | None = None,
+    ) -> tuple[Payload, CodecState]:
+        indices = x.abs().topk(self.num_selected(spec), sorted=False).indices
+        values = x[indices].add_(nan_if_nonfinite(x[:1]))
+        return Payload((values, indices.to(INDEX_DTYPE))), state
 
-    def decode(self, payload: Payload, flat: Flat, out: Tensor) -> None:
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.zero_()
-        self.add(payload, flat, out)
+        self.add(payload, spec, out)
 
-    def add(self, payload: Payload, flat: Flat, out: Tensor, alpha: float = 1.0) -> None:
-        values, places = payload.sent
-        out.index_add_(0, places, values, alpha=alpha)
-        out[:1].add_(bad_news(values))
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        values, indices = payload.sent
+        out.index_add_(0, indices, values, alpha=alpha)
+        out[:1].add_(nan_if_nonfinite(values))
 
-    def wire_bytes(self, flat: Flat) -> int:
-        return self.count(flat) * (flat.element_size + INDEX.itemsize)
+    def payload_bytes(self, spec: BucketSpec) -> int:
+        return self.num_selected(spec) * (spec.element_size + INDEX_DTYPE.itemsize)

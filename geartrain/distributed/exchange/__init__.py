@@ -1,1 +1,1 @@
-"""Exchanges: who gets what of an encoded gradient from whom. One file per exchange; the contract is in `base`."""
+"""Communication patterns that sum compressed gradients. `base` defines the interface."""

@@ -1,10 +1,9 @@
-"""`Exchange`: who gets what from whom. It takes payloads of codecs and gives every worker the same sum.
+"""The `Exchange` interface, which turns the workers' payloads into the same sum on every worker.
 
-    start    payload -> pending        begins, and does not wait
-    wait     pending -> dense sum      the same to the bit on all workers
+    start    payload -> pending        non-blocking
+    wait     pending -> dense sum      bitwise identical on all workers
 
-An exchange is a frozen value; `open` makes the part that runs on one worker. `accepts` names the algebras of the codecs
-that fit.
+An exchange is immutable. Its `open` method creates the per-worker runtime state.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload
-from geartrain.perf.capture.op_counter import Price
+from geartrain.distributed.compression.base import BucketSpec, Codec, Payload, PayloadAggregation
+from geartrain.perf.capture.op_counter import ComputeTimeFn
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.step_cost import Traffic
 from geartrain.training.core.context import Context
@@ -24,75 +23,79 @@ from geartrain.training.core.context import Context
 
 @dataclass(frozen=True, kw_only=True)
 class ExchangeCost:
-    """One bucket's exchange in closed form.
+    """Estimated cost of exchanging one bucket.
 
     Attributes:
-        before: seconds in which a worker computes before it can send.
-        wire: seconds from the start on all workers until everything has come, merging on the way included.
-        after: seconds in which a worker decodes what came.
-        sent: by worker.
-        cuts: parts of payloads may stay undelivered.
-        held: bytes beside the payload from start to end.
+        pack_time: Seconds of compute before a worker can send.
+        comm_time: Seconds from a simultaneous start until all data has arrived, including merges in transit.
+        decode_time: Seconds to decode the received data.
+        sent: Traffic of each worker.
+        may_drop_values: Whether parts of a payload may go undelivered.
+        buffer_bytes: Bytes held during the exchange in addition to the payload.
     """
 
-    before: float = 0.0
-    wire: float = 0.0
-    after: float = 0.0
+    pack_time: float = 0.0
+    comm_time: float = 0.0
+    decode_time: float = 0.0
     sent: tuple[Traffic, ...]
-    cuts: bool = False
-    held: int = 0
+    may_drop_values: bool = False
+    buffer_bytes: int = 0
 
 
-class Pending(ABC):
-    """An exchange under way."""
+class PendingExchange(ABC):
+    """Handle for an in-flight gradient exchange."""
 
     @abstractmethod
     def wait(self, out: Tensor) -> None:
-        """Until it is done; `out` becomes the sum over the workers of what their payloads stand for."""
+        """Block until the exchange completes and write the sum of the decoded payloads to `out`."""
 
     def undelivered(self) -> Payload | None:
-        """After `wait`: the part of this worker's payload that did not get into the sum; None where all did."""
+        """Return the part of this worker's payload omitted from the sum, or None. Call after `wait`."""
         return None
 
 
-class Channel(ABC):
-    """A running exchange on one worker. All workers start the same buckets in the same order."""
+class ExchangeChannel(ABC):
+    """One worker's endpoint of an exchange. All workers must start buckets in the same order."""
 
     @abstractmethod
-    def start(self, payload: Payload, codec: Codec, flat: Flat) -> Pending: ...
+    def start(self, payload: Payload, codec: Codec, spec: BucketSpec) -> PendingExchange: ...
 
     def close(self) -> None:
-        """Leave no trace. Called once, also after an error."""
+        """Release all resources. Called once, even after an error."""
         return
 
 
 class Exchange(ABC):
-    """A frozen dataclass of settings.
+    """Base class for communication patterns that sum compressed gradients across ranks.
+
+    Subclasses are frozen dataclasses of options.
 
     Attributes:
-        name: as on the command line.
-        accepts: algebras of the codecs that fit.
+        name: Name on the command line.
+        accepts: Supported values of `Codec.aggregation`.
     """
 
     name: ClassVar[str]
-    accepts: ClassVar[frozenset[Algebra]]
+    accepts: ClassVar[frozenset[PayloadAggregation]]
 
     @abstractmethod
-    def open(self, ctx: Context, *, overlap: bool) -> Channel:
-        """Make this worker's part. All workers call it at the same point.
+    def open(self, ctx: Context, *, overlap: bool) -> ExchangeChannel:
+        """Create this worker's channel. All workers must call this at the same point.
 
         Args:
-            ctx: of the worker.
-            overlap: what is started runs beside what the worker computes.
+            ctx: This worker's context.
+            overlap: Whether to overlap communication with compute.
         """
 
     @abstractmethod
-    def cost(self, payload: Payload, codec: Codec, flat: Flat, place: Placement, price: Price) -> ExchangeCost:
-        """The closed form for one bucket; bytes and messages are exact.
+    def cost(
+        self, payload: Payload, codec: Codec, spec: BucketSpec, placement: Placement, estimate_time: ComputeTimeFn
+    ) -> ExchangeCost:
+        """Estimate the cost of exchanging one bucket. Byte and message counts are exact.
 
         Args:
-            payload: of this bucket, on the meta device.
-            codec, flat: what it was encoded by and from.
-            place: where the workers are.
-            price: seconds of pieces of work on the slowest worker.
+            payload: The encoded bucket, on the meta device.
+            codec, spec: The codec that produced it, and the bucket's layout.
+            placement: Placement of the workers.
+            estimate_time: Returns the seconds of a sequence of operations on the slowest worker.
         """

@@ -1,10 +1,9 @@
-"""When buckets that are encoded, sent and decoded are done: the closed form of a step with a codec.
+"""Analytical cost model of a step whose gradient buckets are encoded, sent and decoded.
 
-The worker encodes in the middle of backward, which is longer by that; buckets use the wire one after another; what is
-decoded is waited for in order:
+Encoding runs inside backward and lengthens it. Buckets use the link sequentially and are decoded in order:
 
-    start_k = max(ready_k + what was encoded before, end_{k-1} of the wire),   end_k = start_k + wire_k
-    after backward, for each k:  now <- max(now, end_k) + decode_k,   standing still is exposed
+    start_k = max(ready_k + encoding time so far, end_{k-1}),   end_k = start_k + comm_k
+    after backward, for each k:  now <- max(now, end_k) + decode_k;   stalls count as exposed
 """
 
 from __future__ import annotations
@@ -15,149 +14,166 @@ from dataclasses import dataclass
 import torch
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.exchange.pipeline import BucketCost
-from geartrain.perf.capture.op_counter import Price
+from geartrain.distributed.exchange.compressed_reduce import BucketCost
+from geartrain.perf.capture.op_counter import ComputeTimeFn
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.compute import ComputeModel, Work
-from geartrain.perf.step_cost import Cost, Traffic, summed
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.perf.workload.spec import Workload
 
-OneBucket = Callable[[tuple[torch.Size, ...], torch.dtype], BucketCost]
-"""The closed form of a bucket of tensors of these shapes, on two workers or more."""
+BucketCostFn = Callable[[tuple[torch.Size, ...], torch.dtype], BucketCost]
+"""Maps a bucket's tensor shapes and dtype to its estimated cost on two or more workers."""
 
 _DTYPES = {"fp64": torch.float64, "fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 
 
 @dataclass(frozen=True)
-class Timeline:
-    """Seconds of a step beside forward, backward and update.
+class ExchangeTimes:
+    """Seconds per step spent on gradient compression and communication.
 
     Attributes:
-        codec: encoding and decoding.
-        wire: all transfers.
-        exposed: standing still for them.
+        codec: Encoding and decoding time.
+        comm: Total transfer time.
+        exposed: Time stalled on transfers.
     """
 
     codec: float
-    wire: float
+    comm: float
     exposed: float
 
 
-def price_on(place: Placement, model: ComputeModel) -> Price:
-    """Seconds of pieces of work in a row on the worker that takes longest for them."""
+def make_time_estimator(placement: Placement, compute_model: ComputeModel) -> ComputeTimeFn:
+    """Return a function that gives the seconds of a sequence of operations on the slowest worker."""
     devices: set[tuple[Device, float]] = set()
-    for rank in place.unlike:
-        devices.add((place.device(rank), place.speed(rank)))
+    for rank in placement.distinct_ranks:
+        devices.add((placement.device(rank), placement.speed(rank)))
 
-    def price(works: Sequence[Work]) -> float:
-        return max(sum(model.seconds(work, device) for work in works) / speed for device, speed in devices)
+    def estimate_time(op_costs: Sequence[OpCost]) -> float:
+        return max(
+            sum(compute_model.seconds(op_cost, device) for op_cost in op_costs) / speed for device, speed in devices
+        )
 
-    return price
+    return estimate_time
 
 
-def timeline(ready: Sequence[float], begin: float, buckets: Sequence[BucketCost], *, blocks: bool = False) -> Timeline:
-    """The times of one step.
+def estimate_exchange_times(
+    ready: Sequence[float], backward_end: float, buckets: Sequence[BucketCost], *, blocking: bool = False
+) -> ExchangeTimes:
+    """Estimate the codec, transfer and stall times of one step.
 
     Args:
-        ready: when the gradients of each bucket are there, without a codec.
-        begin: when backward ends, without a codec.
-        buckets: in the order in which they are started.
-        blocks: an exchange is waited for where it starts.
+        ready: Time at which each bucket's gradients are ready, excluding codec time.
+        backward_end: Time at which backward ends, excluding codec time.
+        buckets: Bucket costs, in start order.
+        blocking: Whether each exchange blocks as soon as it starts.
     """
-    now = free = codec = exposed = 0.0
+    now = link_free_at = codec = exposed = 0.0
     ends: list[float] = []
-    for moment, bucket in zip(ready, buckets, strict=True):
-        now = max(now, moment + codec + (exposed if blocks else 0.0))
-        spent = bucket.encode if bucket.agree is None else bucket.agree
+    for ready_time, bucket in zip(ready, buckets, strict=True):
+        now = max(now, ready_time + codec + (exposed if blocking else 0.0))
+        spent = bucket.encode_time if bucket.scale_time is None else bucket.scale_time
         now, codec = now + spent, codec + spent
-        free = max(now, free) + (bucket.wire if bucket.agree is None else bucket.agreement)
-        ends.append(free)
-        if blocks:
-            now, exposed = free, exposed + free - now
-    now = max(now, begin + codec)
+        link_free_at = max(now, link_free_at) + (
+            bucket.comm_time if bucket.scale_time is None else bucket.scale_comm_time
+        )
+        ends.append(link_free_at)
+        if blocking:
+            now, exposed = link_free_at, exposed + link_free_at - now
+    now = max(now, backward_end + codec)
     for k, bucket in enumerate(buckets):
-        if bucket.agree is not None:
+        if bucket.scale_time is not None:
             now, exposed = max(now, ends[k]), exposed + max(0.0, ends[k] - now)
-            now, codec = now + bucket.encode, codec + bucket.encode
-            free = ends[k] = max(now, free) + bucket.wire
+            now, codec = now + bucket.encode_time, codec + bucket.encode_time
+            link_free_at = ends[k] = max(now, link_free_at) + bucket.comm_time
     for end, bucket in zip(ends, buckets, strict=True):
         now, exposed = max(now, end), exposed + max(0.0, end - now)
-        now, codec = now + bucket.decode, codec + bucket.decode
-    return Timeline(codec, sum(bucket.wire + bucket.agreement for bucket in buckets), exposed)
+        now, codec = now + bucket.decode_time, codec + bucket.decode_time
+    return ExchangeTimes(codec, sum(bucket.comm_time + bucket.scale_comm_time for bucket in buckets), exposed)
 
 
-def buckets_cost(
+def bucketed_step_cost(
     workload: Workload,
-    place: Placement,
+    placement: Placement,
     batch: int,
-    model: ComputeModel,
+    compute_model: ComputeModel,
     bucket_size: int | None,
     overlap: bool,
-    one: OneBucket,
+    bucket_cost: BucketCostFn,
     *,
-    blocks: bool = False,
-    optimizer: float = 1.0,
+    blocking: bool = False,
+    optimizer_fraction: float = 1.0,
 ) -> Cost:
-    """The closed form of a step whose gradients go bucket by bucket, see the module.
+    """Estimate the cost of a step that exchanges gradients bucket by bucket.
 
     Args:
-        bucket_size, overlap: settings of the method.
-        one: its buckets.
-        blocks: see `timeline`.
-        optimizer: the part of the optimizer's state that is left to it.
+        bucket_size, overlap: The strategy's options.
+        bucket_cost: Returns the cost of one bucket.
+        blocking: Whether each exchange blocks as soon as it starts.
+        optimizer_fraction: Fraction of the optimizer state that the optimizer still holds.
     """
-    compute = cost_terms.slowest(workload, place, batch, model)
-    if place.num_workers == 1:
+    compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+    if placement.num_workers == 1:
         memory = cost_terms.worker_memory(workload, compute.samples, gradients="kept" if overlap else "moved")
-        step = compute.gradient + compute.update
-        return Cost(compute=step, sent=(Traffic(),) * place.num_ranks, memory=memory)
-    groups = [group for group, numel in zip(*cost_terms.buckets(workload, bucket_size), strict=True) if numel]
-    return groups_cost(workload, place, compute, groups, overlap, one, blocks=blocks, optimizer=optimizer)
+        step = compute.forward_backward + compute.update
+        return Cost(compute=step, sent=(Traffic(),) * placement.num_ranks, memory=memory)
+    groups = [group for group, numel in zip(*cost_terms.plan_buckets(workload, bucket_size), strict=True) if numel]
+    return grouped_step_cost(
+        workload,
+        placement,
+        compute,
+        groups,
+        overlap,
+        bucket_cost,
+        blocking=blocking,
+        optimizer_fraction=optimizer_fraction,
+    )
 
 
-def groups_cost(
+def grouped_step_cost(
     workload: Workload,
-    place: Placement,
-    compute: cost_terms.Compute,
+    placement: Placement,
+    compute: cost_terms.StepCompute,
     groups: Sequence[Sequence[int]],
     overlap: bool,
-    one: OneBucket,
+    bucket_cost: BucketCostFn,
     *,
-    blocks: bool = False,
-    optimizer: float = 1.0,
+    blocking: bool = False,
+    optimizer_fraction: float = 1.0,
 ) -> Cost:
-    """The same for buckets that are given: positions in `workload.parameters`, in the order in which they start."""
+    """Estimate the step cost for explicit buckets: indices into `workload.parameters`, in start order."""
     parameters = workload.parameters
     shapes = [tuple(torch.Size(parameters[index].shape) for index in group) for group in groups]
-    buckets = [one(each, _DTYPES[workload.gradient_dtype or workload.dtype]) for each in shapes]
-    ready = [compute.gradient] * len(groups)
+    buckets = [
+        bucket_cost(bucket_shapes, _DTYPES[workload.gradient_dtype or workload.dtype]) for bucket_shapes in shapes
+    ]
+    ready = [compute.forward_backward] * len(groups)
     if overlap:
-        ready = cost_terms.ready_times(compute, workload, groups)
-    times = timeline(ready, compute.gradient, buckets, blocks=blocks)
+        ready = cost_terms.grad_ready_times(compute, workload, groups)
+    times = estimate_exchange_times(ready, compute.forward_backward, buckets, blocking=blocking)
     return Cost(
-        compute=compute.gradient + compute.update,
+        compute=compute.forward_backward + compute.update,
         codec=times.codec,
         exposed_communication=times.exposed,
-        hidden_communication=times.wire - times.exposed,
-        sent=summed((bucket.sent for bucket in buckets), len(buckets[0].sent)),
-        memory=_memory(workload, compute.samples, buckets, overlap, optimizer),
+        hidden_communication=times.comm - times.exposed,
+        sent=sum_traffic((bucket.sent for bucket in buckets), len(buckets[0].sent)),
+        memory=_estimate_memory(workload, compute.samples, buckets, overlap, optimizer_fraction),
         notes=(f"{len(buckets)} bucket(s), exchanged one after another",),
     )
 
 
-def _memory(
-    workload: Workload, samples: int, buckets: Sequence[BucketCost], overlap: bool, optimizer: float
+def _estimate_memory(
+    workload: Workload, samples: int, buckets: Sequence[BucketCost], overlap: bool, optimizer_fraction: float
 ) -> dict[str, int]:
-    """Payloads are there until those of the next step take their place; a bucket may be encoded in backward."""
-    working = max((bucket.working for bucket in buckets), default=0)
+    """Return bytes by category. Payloads live until the next step, and encoding may run in backward."""
+    working = max((bucket.scratch_bytes for bucket in buckets), default=0)
     return cost_terms.worker_memory(
         workload,
         samples,
-        optimizer=optimizer,
+        optimizer=optimizer_fraction,
         gradients="kept" if overlap else "moved",
-        beside=working if overlap and len(buckets) > 1 else 0,
-        afterwards=working,
-        payloads=sum(bucket.held for bucket in buckets),
-        residual=sum(bucket.residual for bucket in buckets),
+        backward_temporaries=working if overlap and len(buckets) > 1 else 0,
+        post_backward_temporaries=working,
+        payloads=sum(bucket.buffer_bytes for bucket in buckets),
+        residual=sum(bucket.residual_bytes for bucket in buckets),
     )

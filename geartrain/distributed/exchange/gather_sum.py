@@ -1,4 +1,4 @@
-"""Gather-sum: everybody gets everybody's payload, decodes all of them and adds up. Fits every codec; grows with W."""
+"""All-gather exchange that sums payloads locally. It suits any codec but grows with world size."""
 
 from __future__ import annotations
 
@@ -10,77 +10,86 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, packed, unpacked
-from geartrain.distributed.exchange.base import Channel, Exchange, ExchangeCost, Pending
-from geartrain.perf.capture.accounting import repeats
-from geartrain.perf.capture.op_counter import Price, works_of
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    Payload,
+    PayloadAggregation,
+    pack_bytes,
+    unpack_bytes,
+)
+from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, ExchangeCost, PendingExchange
+from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.op_counter import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_collective
+from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.training.core.context import Context
 
 
 @dataclass(frozen=True, kw_only=True)
 class GatherSum(Exchange):
-    """The backend's all-gather of the payload's bytes, in one message per bucket, then a sum in rank order.
+    """All-gathers each bucket's packed payload, then decodes and sums the payloads in rank order.
 
     Costs (W - 1) times the payload in W - 1 messages by a ring, and decoding W payloads.
     """
 
     name: ClassVar[str] = "gather_sum"
-    accepts: ClassVar[frozenset[Algebra]] = frozenset({"sum", "gather", "pairs"})
+    accepts: ClassVar[frozenset[PayloadAggregation]] = frozenset({"sum", "gather", "pairs"})
 
-    def open(self, ctx: Context, *, overlap: bool) -> Channel:
-        return _Gathering(ctx)
+    def open(self, ctx: Context, *, overlap: bool) -> ExchangeChannel:
+        return _AllGatherChannel(ctx)
 
-    def cost(self, payload: Payload, codec: Codec, flat: Flat, place: Placement, price: Price) -> ExchangeCost:
-        workers, whole = place.num_workers, packed(payload.sent)
-        seconds, sent = native_collective(place, "all_gather", workers * whole.nbytes)
-        row, out = torch.empty_like(whole), torch.empty(flat.numel, dtype=flat.dtype, device=flat.device)
+    def cost(
+        self, payload: Payload, codec: Codec, spec: BucketSpec, placement: Placement, estimate_time: ComputeTimeFn
+    ) -> ExchangeCost:
+        workers, buffer = placement.num_workers, pack_bytes(payload.sent)
+        seconds, sent = native_collective_cost(placement, "all_gather", workers * buffer.nbytes)
+        row, out = torch.empty_like(buffer), torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
 
-        def first() -> None:
-            codec.decode(Payload(unpacked(row, payload.sent), payload.known), flat, out)
+        def decode_first() -> None:
+            codec.decode(Payload(unpack_bytes(row, payload.sent), payload.shared), spec, out)
 
-        def others() -> None:
-            codec.add(Payload(unpacked(row, payload.sent), payload.known), flat, out)
+        def add_next() -> None:
+            codec.add(Payload(unpack_bytes(row, payload.sent), payload.shared), spec, out)
 
         return ExchangeCost(
-            before=price(works_of(lambda: packed(payload.sent), "pack", payload)),
-            wire=seconds,
-            after=price(works_of(first, "unpack and decode", payload))
-            + (workers - 1) * price(works_of(others, "unpack and add", payload)),
+            pack_time=estimate_time(record_op_costs(lambda: pack_bytes(payload.sent), "pack", payload)),
+            comm_time=seconds,
+            decode_time=estimate_time(record_op_costs(decode_first, "unpack and decode", payload))
+            + (workers - 1) * estimate_time(record_op_costs(add_next, "unpack and add", payload)),
             sent=sent,
-            held=(workers + (len(payload.sent) > 1)) * whole.nbytes,
+            buffer_bytes=(workers + (len(payload.sent) > 1)) * buffer.nbytes,
         )
 
 
-class _Gathering(Channel):
+class _AllGatherChannel(ExchangeChannel):
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
 
-    def start(self, payload: Payload, codec: Codec, flat: Flat) -> Pending:
+    def start(self, payload: Payload, codec: Codec, spec: BucketSpec) -> PendingExchange:
         ctx = self._ctx
-        with ctx.trace.span("compress"), repeats(codec, flat, "pack"):
-            mine = packed(payload.sent)
-        everything = torch.empty(ctx.num_workers * mine.numel(), dtype=torch.uint8, device=mine.device)
-        work = all_gather_single(everything, mine, group=ctx.workers, async_op=True)
+        with ctx.trace.span("compress"), repeated_region(codec, spec, "pack"):
+            local = pack_bytes(payload.sent)
+        gathered = torch.empty(ctx.num_workers * local.numel(), dtype=torch.uint8, device=local.device)
+        work = all_gather_single(gathered, local, group=ctx.workers, async_op=True)
         assert work is not None, "every worker is in the group"
-        return _Gathered(ctx, work, everything, payload, codec, flat)
+        return _PendingAllGather(ctx, work, gathered, payload, codec, spec)
 
 
-class _Gathered(Pending):
+class _PendingAllGather(PendingExchange):
     def __init__(
-        self, ctx: Context, work: dist.Work, everything: Tensor, payload: Payload, codec: Codec, flat: Flat
+        self, ctx: Context, work: dist.Work, gathered: Tensor, payload: Payload, codec: Codec, spec: BucketSpec
     ) -> None:
-        self._ctx, self._work, self._everything = ctx, work, everything
-        self._payload, self._codec, self._flat = payload, codec, flat
+        self._ctx, self._work, self._gathered = ctx, work, gathered
+        self._payload, self._codec, self._spec = payload, codec, spec
 
     def wait(self, out: Tensor) -> None:
         self._work.wait()
-        like, known = self._payload.sent, self._payload.known
-        with self._ctx.trace.span("decompress"), repeats(self._codec, self._flat, "decode"):
-            for rank, row in enumerate(self._everything.chunk(self._ctx.num_workers)):
-                came = Payload(unpacked(row, like), known)
+        like, shared = self._payload.sent, self._payload.shared
+        with self._ctx.trace.span("decompress"), repeated_region(self._codec, self._spec, "decode"):
+            for rank, row in enumerate(self._gathered.chunk(self._ctx.num_workers)):
+                received = Payload(unpack_bytes(row, like), shared)
                 if rank == 0:
-                    self._codec.decode(came, self._flat, out)
+                    self._codec.decode(received, self._spec, out)
                 else:
-                    self._codec.add(came, self._flat, out)
+                    self._codec.add(received, self._spec, out)

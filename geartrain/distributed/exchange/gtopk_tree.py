@@ -1,11 +1,11 @@
-"""The gTop-k tree: pairs are merged two by two, and only the k largest go on.
+"""The gTop-k exchange, which merges sparse gradients up a tree and keeps the top k at each level.
 
-    round d = 1, 2, 4, ...   ranks that are odd multiples of d send (values, places) to rank - d, which adds values at
-                             common places and keeps the k largest of the union
+    round d = 1, 2, 4, ...   odd multiples of d send (values, indices) to rank - d, which adds values at
+                             common indices and keeps the k largest of the union
     then                     rank 0 broadcasts its k pairs through the same tree
 
-Any number of workers; the paper wants a power of two. Places are whole numbers (the authors' code sends them as
-floats, exact below 2^24 only).
+Any number of workers is supported, while the paper requires a power of two. Indices are sent as integers. The authors'
+code sends floats, which are exact only below 2^24.
 """
 
 from __future__ import annotations
@@ -17,131 +17,148 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.lane import CollectiveLane
-from geartrain.distributed.collectives.messages import whole
+from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.p2p import as_subgroup
 from geartrain.distributed.collectives.tree import tree_broadcast
-from geartrain.distributed.compression.base import Algebra, Codec, Flat, Payload, packed, unpacked
-from geartrain.distributed.exchange.all_reduce import added
-from geartrain.distributed.exchange.base import Channel, Exchange, ExchangeCost, Pending
-from geartrain.perf.capture.accounting import repeats
-from geartrain.perf.capture.op_counter import Price, works_of
+from geartrain.distributed.compression.base import (
+    BucketSpec,
+    Codec,
+    Payload,
+    PayloadAggregation,
+    pack_bytes,
+    unpack_bytes,
+)
+from geartrain.distributed.exchange.all_reduce import sum_traffic_by_rank
+from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, ExchangeCost, PendingExchange
+from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.op_counter import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm import p2p_collectives
-from geartrain.perf.comm.on_topology import transfer_time
+from geartrain.perf.comm.transfer_times import transfer_time
 from geartrain.training.core.context import Context
 
 
 @dataclass(frozen=True, kw_only=True)
 class GTopKTree(Exchange):
-    """k pairs out of all workers' pairs, the same on all workers.
+    """Reduces the workers' sparse gradients to k `(value, index)` pairs, identical on all workers.
 
     Costs ceil(log2 W) rounds up and as many down, with messages of k pairs; a worker sends one message up at most.
     """
 
     name: ClassVar[str] = "gtopk_tree"
-    accepts: ClassVar[frozenset[Algebra]] = frozenset({"pairs"})
+    accepts: ClassVar[frozenset[PayloadAggregation]] = frozenset({"pairs"})
 
-    def open(self, ctx: Context, *, overlap: bool) -> Channel:
-        return _Tree(ctx, overlap)
+    def open(self, ctx: Context, *, overlap: bool) -> ExchangeChannel:
+        return _GTopKChannel(ctx, overlap)
 
-    def cost(self, payload: Payload, codec: Codec, flat: Flat, place: Placement, price: Price) -> ExchangeCost:
-        buffer = packed(payload.sent)
-        nodes = place.nodes[: place.num_workers]
+    def cost(
+        self, payload: Payload, codec: Codec, spec: BucketSpec, placement: Placement, estimate_time: ComputeTimeFn
+    ) -> ExchangeCost:
+        buffer = pack_bytes(payload.sent)
+        nodes = placement.nodes[: placement.num_workers]
         calls = [(kind, "tree", buffer.nbytes, 1, nodes) for kind in ("reduce", "broadcast")]
-        stages = [stage for call in calls for stage in p2p_collectives.stages(*call)]
-        out = torch.empty(flat.numel, dtype=flat.dtype, device=flat.device)
+        stages = [stage for call in calls for stage in p2p_collectives.p2p_phases(*call)]
+        out = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
 
         def merge() -> None:
-            _merge(*payload.sent, *unpacked(torch.empty_like(buffer), payload.sent))
+            _merge_top_k(*payload.sent, *unpack_bytes(torch.empty_like(buffer), payload.sent))
 
-        def after() -> None:
-            codec.decode(payload, flat, out)
-            if codec.keeps_rest:
-                _lost(payload, payload.sent[1])
+        def decode() -> None:
+            codec.decode(payload, spec, out)
+            if codec.keeps_residual:
+                _unselected_values(payload, payload.sent[1])
 
-        merging = price(works_of(merge, "merge", payload))
+        merge_time = estimate_time(record_op_costs(merge, "merge", payload))
         return ExchangeCost(
-            before=price(works_of(lambda: packed(payload.sent), "pack", payload)),
-            wire=sum(transfer_time(place, stage.messages) + (merging if stage.adds else 0.0) for stage in stages),
-            after=price(works_of(after, "decode a tree", payload)),
-            sent=added([p2p_collectives.traffic(*call) for call in calls]),
-            cuts=True,
-            held=2 * buffer.nbytes,
+            pack_time=estimate_time(record_op_costs(lambda: pack_bytes(payload.sent), "pack", payload)),
+            comm_time=sum(
+                transfer_time(placement, stage.messages) + (merge_time if stage.reduces else 0.0) for stage in stages
+            ),
+            decode_time=estimate_time(record_op_costs(decode, "decode a tree", payload)),
+            sent=sum_traffic_by_rank([p2p_collectives.p2p_traffic(*call) for call in calls]),
+            may_drop_values=True,
+            buffer_bytes=2 * buffer.nbytes,
         )
 
 
-def _merge(values: Tensor, places: Tensor, more: Tensor, their_places: Tensor) -> None:
-    """`values` and `places` become the k largest of the sum of two lists of k pairs each, whose places differ."""
-    all_places, order = torch.cat([places, their_places]).sort(stable=True)
-    sums = torch.cat([values, more])[order]
-    twice = all_places[1:] == all_places[:-1]  # a place that both lists have stands twice in a row
-    sums[:-1] += sums[1:] * twice
-    sizes = sums.abs()
-    sizes[1:].masked_fill_(twice, -1.0)
-    best = sizes.topk(values.numel(), sorted=False).indices
+def _merge_top_k(values: Tensor, indices: Tensor, other_values: Tensor, other_indices: Tensor) -> None:
+    """Overwrite `values` and `indices` with the top k of the sum of two coalesced sparse vectors."""
+    all_indices, order = torch.cat([indices, other_indices]).sort(stable=True)
+    sums = torch.cat([values, other_values])[order]
+    is_duplicate = all_indices[1:] == all_indices[:-1]  # After sorting, common indices are adjacent.
+    sums[:-1] += sums[1:] * is_duplicate
+    magnitudes = sums.abs()
+    magnitudes[1:].masked_fill_(is_duplicate, -1.0)
+    best = magnitudes.topk(values.numel(), sorted=False).indices
     values.copy_(sums[best])
-    places.copy_(all_places[best])
+    indices.copy_(all_indices[best])
 
 
-def _lost(mine: Payload, chosen: Tensor) -> Payload:
-    """The own pairs whose places were not chosen."""
-    values, places = mine.sent
-    return Payload((values * ~torch.isin(places, chosen), places))
+def _unselected_values(local: Payload, chosen: Tensor) -> Payload:
+    """Return the local payload with the values at globally selected indices zeroed."""
+    values, indices = local.sent
+    return Payload((values * ~torch.isin(indices, chosen), indices))
 
 
-class _Tree(Channel):
+class _GTopKChannel(ExchangeChannel):
     def __init__(self, ctx: Context, overlap: bool) -> None:
         self._ctx = ctx
-        self._lane: CollectiveLane | None = None
+        self._background: BackgroundCollectives | None = None
         self._group = ctx.workers
         if overlap:
             group = ctx.group(range(ctx.num_workers))
             assert group is not None, "every worker is in it"
             self._group = group
-            self._lane = CollectiveLane(ctx, group, self._run, "gtopk_tree")
+            self._background = BackgroundCollectives(ctx, group, self._run, "gtopk_tree")
 
-    def start(self, payload: Payload, codec: Codec, flat: Flat) -> Pending:
-        with self._ctx.trace.span("compress"), repeats(codec, flat, "pack"):
-            buffer = packed(payload.sent)
-        values, places = unpacked(buffer, payload.sent)
-        if self._lane is not None:
-            self._lane.start(values, places, buffer)
+    def start(self, payload: Payload, codec: Codec, spec: BucketSpec) -> PendingExchange:
+        with self._ctx.trace.span("compress"), repeated_region(codec, spec, "pack"):
+            buffer = pack_bytes(payload.sent)
+        values, indices = unpack_bytes(buffer, payload.sent)
+        if self._background is not None:
+            self._background.start(values, indices, buffer)
         else:
-            self._run(values, places, buffer, self._group)
-        return _Chosen(self._ctx, self._lane, Payload((values, places)), payload, codec, flat)
+            self._run(values, indices, buffer, self._group)
+        return _PendingGTopK(self._ctx, self._background, Payload((values, indices)), payload, codec, spec)
 
-    def _run(self, values: Tensor, places: Tensor, buffer: Tensor, group: dist.ProcessGroup) -> None:
-        """`values` and `places` are views of `buffer`, which is what travels."""
-        team, distance = whole(group), 1
+    def _run(self, values: Tensor, indices: Tensor, buffer: Tensor, group: dist.ProcessGroup) -> None:
+        """Reduce and broadcast `buffer` through the tree. `values` and `indices` are views of it."""
+        subgroup, distance = as_subgroup(group), 1
         incoming = torch.empty_like(buffer)
-        while distance < team.size and team.index % (2 * distance) == 0:
-            if team.index + distance < team.size:
-                team.recv(incoming, team.index + distance)
-                with self._ctx.trace.span("merge"), repeats("merge", values.numel(), values.dtype):
-                    _merge(values, places, *unpacked(incoming, (values, places)))
+        while distance < subgroup.size and subgroup.index % (2 * distance) == 0:
+            if subgroup.index + distance < subgroup.size:
+                subgroup.recv(incoming, subgroup.index + distance)
+                with self._ctx.trace.span("merge"), repeated_region("merge", values.numel(), values.dtype):
+                    _merge_top_k(values, indices, *unpack_bytes(incoming, (values, indices)))
             distance *= 2
-        if team.index:
-            team.send(buffer, team.index - distance)
+        if subgroup.index:
+            subgroup.send(buffer, subgroup.index - distance)
         tree_broadcast(buffer, group)
 
     def close(self) -> None:
-        if self._lane is not None:
-            self._lane.close()
+        if self._background is not None:
+            self._background.close()
 
 
-class _Chosen(Pending):
+class _PendingGTopK(PendingExchange):
     def __init__(
-        self, ctx: Context, lane: CollectiveLane | None, chosen: Payload, mine: Payload, codec: Codec, flat: Flat
+        self,
+        ctx: Context,
+        background: BackgroundCollectives | None,
+        chosen: Payload,
+        local: Payload,
+        codec: Codec,
+        spec: BucketSpec,
     ) -> None:
-        self._ctx, self._lane, self._chosen = ctx, lane, chosen
-        self._mine, self._codec, self._flat = mine, codec, flat
+        self._ctx, self._background, self._chosen = ctx, background, chosen
+        self._local, self._codec, self._spec = local, codec, spec
 
     def wait(self, out: Tensor) -> None:
-        if self._lane is not None:
-            self._lane.wait()
-        with self._ctx.trace.span("decompress"), repeats(self._codec, self._flat, "decode"):
-            self._codec.decode(self._chosen, self._flat, out)
+        if self._background is not None:
+            self._background.wait()
+        with self._ctx.trace.span("decompress"), repeated_region(self._codec, self._spec, "decode"):
+            self._codec.decode(self._chosen, self._spec, out)
 
     def undelivered(self) -> Payload | None:
-        with self._ctx.trace.span("decompress"), repeats(self._codec, self._flat, "undelivered"):
-            return _lost(self._mine, self._chosen.sent[1])
+        with self._ctx.trace.span("decompress"), repeated_region(self._codec, self._spec, "undelivered"):
+            return _unselected_values(self._local, self._chosen.sent[1])

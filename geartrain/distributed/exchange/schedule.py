@@ -1,9 +1,6 @@
-"""`Schedule`: when an exchange starts, and how late its result is applied; and the one that goes by steps, `Every`.
+"""Schedules that decide when an exchange starts and when its result is applied.
 
-    due(t)      an exchange starts after step t
-    applied(t)  the result of the one that started after step t - delay is applied after step t
-
-Steps are counted from 1: `due(t)` is asked when t steps have been taken.
+Steps count from 1: `should_start(t)` is called after t steps have been taken.
 """
 
 from __future__ import annotations
@@ -14,8 +11,8 @@ from dataclasses import dataclass
 from geartrain.common.errors import StrategyError
 
 
-class Schedule(ABC):
-    """When an exchange starts, and how late it is applied.
+class SyncSchedule(ABC):
+    """Base class for schedules of exchanges between workers.
 
     Attributes:
         delay: steps from the start of an exchange to when its result is applied; 0 applies it at once.
@@ -24,20 +21,18 @@ class Schedule(ABC):
     delay: int
 
     @abstractmethod
-    def due(self, step: int, signal: float | None = None) -> bool:
-        """Whether an exchange starts now.
+    def should_start(self, step: int, signal: float | None = None) -> bool:
+        """Return whether an exchange starts after this step.
 
         Args:
-            step: steps taken so far.
-            signal: what the method has measured, for schedules that go by more than steps.
+            step: Number of steps taken so far.
+            signal: A measurement from the strategy, for adaptive schedules.
         """
 
 
 @dataclass(frozen=True, kw_only=True)
-class Every(Schedule):
-    """Every `period` steps, counted from step `start`.
-
-        due(t) = t > start and (t - start) mod period = 0
+class PeriodicSchedule(SyncSchedule):
+    """Starts an exchange after step t if `t > start and (t - start) % period == 0`.
 
     Args:
         period: steps, 1 or more.
@@ -45,7 +40,7 @@ class Every(Schedule):
         delay: steps, from 0 to `period`, so that one exchange is in flight at most.
 
     Example:
-        >>> [step for step in range(12) if Every(period=4, start=2).due(step)]
+        >>> [step for step in range(12) if PeriodicSchedule(period=4, start=2).due(step)]
         [6, 10]
     """
 
@@ -60,9 +55,9 @@ class Every(Schedule):
                 "as one exchange is in flight at most"
             )
 
-    def due(self, step: int, signal: float | None = None) -> bool:
+    def should_start(self, step: int, signal: float | None = None) -> bool:
         return step > self.start and (step - self.start) % self.period == 0
 
-    def applied(self, step: int) -> bool:
+    def should_apply(self, step: int) -> bool:
         """Whether the result of an exchange that started `delay` steps ago is applied now."""
-        return self.due(step - self.delay)
+        return self.should_start(step - self.delay)

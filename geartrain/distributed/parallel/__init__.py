@@ -1,1 +1,1 @@
-"""Models cut into stages: plans, orders of blocks, and what runs them; shared by model-parallel strategies."""
+"""Layouts, schedules and workers for FSDP, tensor parallelism and pipeline parallelism."""

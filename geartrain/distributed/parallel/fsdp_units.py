@@ -1,7 +1,7 @@
-"""What is gathered at a time when a model's parameters are sharded: its blocks, small ones with their neighbours.
+"""Grouping of a model's blocks into FSDP units, and shard size arithmetic.
 
-unit        a run of blocks with at least 1/512 of the model (chosen: norms are not worth a collective)
-the rest    parameters that blocks share, and those of no block: gathered before forward, kept until backward ends
+A unit is a run of blocks with at least 1/512 of the parameters, chosen so that norms get no collective of their own.
+Parameters that are shared or in no block are gathered before forward and kept until backward ends.
 """
 
 from __future__ import annotations
@@ -9,59 +9,59 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from math import prod
 
-from geartrain.perf.workload.spec import Part
+from geartrain.perf.workload.spec import Block
 
-_LEAST = 1 / 512
+_MIN_UNIT_FRACTION = 1 / 512
 
 Shape = Sequence[int]
 
 
-def units(parts: Sequence[Part], shapes: Mapping[str, Shape]) -> list[tuple[str, ...]]:
-    """The modules of each unit, in the order in which they run.
+def group_into_units(blocks: Sequence[Block], shapes: Mapping[str, Shape]) -> list[tuple[str, ...]]:
+    """Return the module names of each FSDP unit, in execution order.
 
     Args:
-        parts: the blocks of the model.
-        shapes: of its trainable parameters, by name.
+        blocks: Blocks of the model.
+        shapes: Shapes of the trainable parameters, by name.
     """
     numels = {name: prod(shape) for name, shape in shapes.items()}
-    least, found, filled = _LEAST * sum(numels.values()), list[tuple[str, ...]](), 0.0
-    for part in parts:
-        numel = sum(count for name, count in numels.items() if part.holds(name))
-        if part.shared or not numel:
+    min_numel, unit_modules, unit_numel = _MIN_UNIT_FRACTION * sum(numels.values()), list[tuple[str, ...]](), 0.0
+    for block in blocks:
+        numel = sum(count for name, count in numels.items() if block.contains(name))
+        if block.tied_parameters or not numel:
             continue
-        if found and filled < least:
-            found[-1], filled = (*found[-1], *part.modules), filled + numel
+        if unit_modules and unit_numel < min_numel:
+            unit_modules[-1], unit_numel = (*unit_modules[-1], *block.modules), unit_numel + numel
         else:
-            found.append(part.modules)
-            filled = numel
-    if len(found) > 1 and filled < least:
-        last = found.pop()
-        found[-1] = (*found[-1], *last)
-    return found
+            unit_modules.append(block.modules)
+            unit_numel = numel
+    if len(unit_modules) > 1 and unit_numel < min_numel:
+        last = unit_modules.pop()
+        unit_modules[-1] = (*unit_modules[-1], *last)
+    return unit_modules
 
 
-def held_by(unit: Collection[str], names: Sequence[str]) -> list[int]:
-    """The positions of the parameters that lie in the modules of a unit."""
-    part = Part(modules=tuple(unit), shape=())
-    return [position for position, name in enumerate(names) if part.holds(name)]
+def unit_param_indices(unit: Collection[str], names: Sequence[str]) -> list[int]:
+    """Return the indices in `names` of the parameters that belong to the modules of `unit`."""
+    block = Block(modules=tuple(unit), shape=())
+    return [position for position, name in enumerate(names) if block.contains(name)]
 
 
-def rows(extent: int, size: int) -> int:
-    """Rows of a parameter that each of so many workers makes room for; some may have fewer, or none."""
-    return -(-extent // size)
+def padded_shard_rows(dim0: int, world_size: int) -> int:
+    """Return the padded size of a shard along dim 0, `ceil(dim0 / world_size)`."""
+    return -(-dim0 // world_size)
 
 
-def own_rows(extent: int, size: int, place: int) -> int:
-    """Rows of a parameter that one of so many workers has; maybe none."""
-    each = rows(extent, size)
-    return max(0, min(each, extent - each * place))
+def local_shard_rows(dim0: int, world_size: int, group_rank: int) -> int:
+    """Return the unpadded size of a rank's shard along dim 0, which may be zero."""
+    rows_per_rank = padded_shard_rows(dim0, world_size)
+    return max(0, min(rows_per_rank, dim0 - rows_per_rank * group_rank))
 
 
-def padded(shape: Shape, size: int) -> int:
-    """Elements of a parameter that each of so many workers sends when it is gathered."""
-    return rows(shape[0], size) * prod(shape[1:])
+def padded_shard_numel(shape: Shape, world_size: int) -> int:
+    """Return the number of elements each rank contributes to a parameter's all-gather."""
+    return padded_shard_rows(shape[0], world_size) * prod(shape[1:])
 
 
-def all_hold_some(shapes: Sequence[Shape], size: int) -> bool:
-    """Whether each of so many workers has an element of some parameter."""
-    return any(-(-shape[0] // rows(shape[0], size)) == size for shape in shapes if prod(shape))
+def all_shards_nonempty(shapes: Sequence[Shape], world_size: int) -> bool:
+    """Return whether every rank holds at least one element of some parameter."""
+    return any(-(-shape[0] // padded_shard_rows(shape[0], world_size)) == world_size for shape in shapes if prod(shape))

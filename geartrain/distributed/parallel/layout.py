@@ -1,4 +1,4 @@
-"""How a model is sharded. Closed forms need no more than this; PyTorch's sharding takes long to load."""
+"""The FSDP layout, kept separate so that cost models avoid the slow import of PyTorch's FSDP."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from geartrain.training.core.context import Context
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sharding:
-    """How parameters are sharded.
+class FSDPLayout:
+    """Parallel degrees and options of FSDP training.
 
     Attributes:
-        size: workers that share one copy of the model.
-        reshard: give a unit back after its forward, and gather it again in backward.
-        prefetch: units that are gathered ahead.
-        wire: the type in which numbers travel; None: their own.
-        tensor: neighbours that share the linear maps, so that each of them shards its part.
-        passes: forwards and backwards of a step, whose gradients are added up.
-        offload: parts of parameters, gradients and the optimizer's state lie in the memory of the host.
+        dp_shard: Number of ranks that one replica is sharded over.
+        reshard: Whether to reshard a unit after forward and all-gather it again in backward.
+        prefetch: Number of units to all-gather ahead.
+        comm_dtype: Dtype of the collectives, or None for the tensors' own.
+        tp: Tensor-parallel degree. Each TP shard is sharded further by FSDP.
+        num_microbatches: Gradient accumulation steps.
+        cpu_offload: Whether parameter, gradient and optimizer shards live in host memory.
     """
 
-    size: int
+    dp_shard: int
     reshard: bool
     prefetch: int
-    wire: torch.dtype | None
-    tensor: int = 1
-    passes: int = 1
-    offload: bool = False
+    comm_dtype: torch.dtype | None
+    tp: int = 1
+    num_microbatches: int = 1
+    cpu_offload: bool = False
 
     def mesh(self, ctx: Context) -> DeviceMesh:
-        """The workers, those that share a copy next to each other, and nearest those that share linear maps."""
-        copies = ctx.num_workers // (self.size * self.tensor)
-        sizes = (("replica", copies), ("shard", self.size), ("tensor", self.tensor))
+        """Return the `(replica, shard, tensor)` mesh, omitting size-1 dimensions other than "shard"."""
+        dp_replicate = ctx.num_workers // (self.dp_shard * self.tp)
+        sizes = (("replica", dp_replicate), ("shard", self.dp_shard), ("tensor", self.tp))
         return ctx.mesh(*((name, size) for name, size in sizes if size > 1 or name == "shard"))

@@ -1,8 +1,8 @@
-"""In which order the stages of a pipeline compute: the schedules of `torch.distributed.pipelining` as plain rows.
+"""The schedules of `torch.distributed.pipelining` as plain lists of actions per stage.
 
     gpipe, 1f1b, interleaved    see `geartrain.distributed.parallel.schedules`
-    zero_bubble                 1f1b whose backward is halved: I, the gradient of what came in, which the stage before
-                                waits for, and W, that of the weights, which stage s puts off by s micro-batches
+    zero_bubble                 1f1b with backward split into I, the input gradient that the previous stage
+                                waits for, and W, the weight gradient, which stage s delays by s micro-batches
 
 Source: Qi et al.: Zero Bubble Pipeline Parallelism (2023, arXiv 2401.10241, schedule H1).
 """
@@ -15,99 +15,109 @@ from typing import Literal, NamedTuple
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.schedules import gpipe, interleaved, one_f_one_b
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.compute.compute import OpCost
 
-Schedule = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
-Kind = Literal["F", "B", "I", "W"]
+PipelineScheduleName = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
+ActionKind = Literal["F", "B", "I", "W"]
 
 
-class Action(NamedTuple):
-    """What a stage computes at a time: forward, backward, or one half of it, of a piece for a micro-batch."""
+class PipelineAction(NamedTuple):
+    """A forward, backward, input-gradient or weight-gradient pass of one chunk on one micro-batch."""
 
-    kind: Kind
-    piece: int
-    micro_batch: int
+    kind: ActionKind
+    chunk: int
+    microbatch: int
 
 
 @dataclass(frozen=True, kw_only=True)
-class Staging:
-    """How a model is cut and its stages are run.
+class PipelineLayout:
+    """Partitioning, parallel degrees and schedule of pipeline-parallel training.
 
     Attributes:
-        sizes: parts of the model in each piece, in order; piece p lives on stage p mod `stages`.
-        stages: of a pipeline.
-        tensor: workers that share the linear maps of a stage.
-        micro_batches: of a step.
-        schedule: their order.
-        shard: copies of a stage share its parameters, gradients and optimizer state between two steps.
+        blocks_per_chunk: Number of blocks in each model chunk. Chunk p runs on stage `p % pp`.
+        pp: Number of pipeline stages.
+        tp: Tensor-parallel degree within a stage.
+        num_microbatches: Micro-batches per step.
+        schedule: Name of the pipeline schedule.
+        fsdp: Whether a stage's DP replicas shard its parameters, gradients and optimizer state between steps.
     """
 
-    sizes: tuple[int, ...]
-    stages: int
-    micro_batches: int
-    schedule: Schedule
-    tensor: int = 1
-    shard: bool = False
+    blocks_per_chunk: tuple[int, ...]
+    pp: int
+    num_microbatches: int
+    schedule: PipelineScheduleName
+    tp: int = 1
+    fsdp: bool = False
 
 
-def rows(schedule: Schedule, stages: int, num_pieces: int, micro_batches: int) -> list[list[Action]]:
-    """The actions of each stage, in order."""
+def actions_by_stage(
+    schedule: PipelineScheduleName, stages: int, num_chunks: int, num_microbatches: int
+) -> list[list[PipelineAction]]:
+    """Return the actions of each pipeline stage, in execution order."""
     match schedule:
         case "gpipe":
-            table = gpipe(stages, micro_batches)
+            table = gpipe(stages, num_microbatches)
         case "interleaved":
-            table = interleaved(stages, num_pieces // stages, micro_batches)
+            table = interleaved(stages, num_chunks // stages, num_microbatches)
         case _:
-            table = one_f_one_b(stages, micro_batches)
-    found = [[Action(*block) for block in row] for row in table.rows]
-    return [list(_halved(row, stage)) for stage, row in enumerate(found)] if schedule == "zero_bubble" else found
+            table = one_f_one_b(stages, num_microbatches)
+    actions = [[PipelineAction(*op) for op in row] for row in table.rows]
+    return (
+        [list(_split_backward(row, stage)) for stage, row in enumerate(actions)]
+        if schedule == "zero_bubble"
+        else actions
+    )
 
 
-def _halved(row: Sequence[Action], late: int) -> Iterator[Action]:
-    """Weights' gradients as many micro-batches later."""
-    waiting = list[Action]()
-    for kind, piece, micro_batch in row:
+def _split_backward(row: Sequence[PipelineAction], delay: int) -> Iterator[PipelineAction]:
+    """Split each backward into I and W actions, deferring W by `delay` micro-batches."""
+    waiting = list[PipelineAction]()
+    for kind, chunk, microbatch in row:
         if kind == "F":
-            yield Action("F", piece, micro_batch)
+            yield PipelineAction("F", chunk, microbatch)
             continue
-        yield Action("I", piece, micro_batch)
-        waiting.append(Action("W", piece, micro_batch))
-        if len(waiting) > late:
+        yield PipelineAction("I", chunk, microbatch)
+        waiting.append(PipelineAction("W", chunk, microbatch))
+        if len(waiting) > delay:
             yield waiting.pop(0)
     yield from waiting
 
 
-def receives_ahead(schedule: Schedule) -> bool:
+def prefetches_receives(schedule: PipelineScheduleName) -> bool:
     """Whether a stage begins to receive for its next action while it still waits for the one before."""
     return schedule in ("interleaved", "zero_bubble")
 
 
-def needed(action: Action, num_pieces: int, halved: bool) -> tuple[Action, ...]:
-    """What another stage must have computed before."""
-    kind, piece, micro_batch = action
+def remote_dependencies(action: PipelineAction, num_chunks: int, split_backward: bool) -> tuple[PipelineAction, ...]:
+    """Return the actions on other stages that must complete before `action`."""
+    kind, chunk, microbatch = action
     if kind == "F":
-        return (Action("F", piece - 1, micro_batch),) if piece else ()
-    if kind == "W" or piece == num_pieces - 1:
+        return (PipelineAction("F", chunk - 1, microbatch),) if chunk else ()
+    if kind == "W" or chunk == num_chunks - 1:
         return ()
-    return (Action("I" if halved else "B", piece + 1, micro_batch),)
+    return (PipelineAction("I" if split_backward else "B", chunk + 1, microbatch),)
 
 
-def micro_batches_for(schedule: Schedule, stages: int, samples: Sequence[int], most: int) -> int:
-    """The largest number of equal micro-batches, up to `most`, that a schedule can run on batches of these sizes."""
+def choose_num_microbatches(schedule: PipelineScheduleName, stages: int, samples: Sequence[int], max_count: int) -> int:
+    """Return the largest count up to `max_count` that suits the schedule and divides all `samples`.
+
+    Raises:
+        StrategyError: If there is no such count.
+    """
     step = stages if schedule == "interleaved" else 1
-    least = stages if schedule in ("interleaved", "zero_bubble") else 1
-    for count in range(most, least - 1, -1):
+    min_count = stages if schedule in ("interleaved", "zero_bubble") else 1
+    for count in range(max_count, min_count - 1, -1):
         if count % step == 0 and all(size % count == 0 for size in samples):
             return count
     multiple = f"a multiple of {stages}" if schedule == "interleaved" else f"{stages} or more"
     raise StrategyError(
         f"pipeline: {schedule} with {stages} stages needs {multiple} equal micro-batches, "
-        f"up to num_microbatches={most}; "
+        f"up to num_microbatches={max_count}; "
         f"pipelines have {' and '.join(map(str, sorted(set(samples))))} sample(s).\n"
         "  give another batch, more num_microbatches, fewer stages, or schedule=gpipe"
     )
 
 
-def adding(dtype: str, numel: int, tensors: int, element: int) -> Work:
-    """Adding the gradients of a micro-batch to those before it."""
-    return Work("add", float(numel), 3.0 * numel * element, dtype, tensors)
+def grad_accumulation_cost(dtype: str, numel: int, tensors: int, element_size: int) -> OpCost:
+    """Return the cost of adding one micro-batch's gradients to the accumulated ones."""
+    return OpCost("add", float(numel), 3.0 * numel * element_size, dtype, tensors)

@@ -1,15 +1,15 @@
-"""Schedule tables: in which order a pipeline's stages compute the forward and backward blocks of micro-batches.
+"""Pipeline schedule tables: the order of forward and backward ops on each stage.
 
-Pieces of the model are numbered along it, 0 to P - 1; piece p lives on stage p mod N. With one piece per stage P = N;
-interleaved schedules give each stage several. A block is (F or B, piece, micro-batch), and it must wait for
+Model chunks are numbered 0 to P - 1, and chunk p runs on stage p mod N. P = N unless the schedule is interleaved. An op
+is (F or B, chunk, micro-batch), with these dependencies:
 
     F(p, m) after F(p - 1, m),    B(P - 1, m) after F(P - 1, m),    B(p, m) after B(p + 1, m) and F(p, m)
 
     gpipe        every stage: all F, then all B                                             Huang and others, 2019
     1f1b         stage s: N - s - 1 times F, then F and B in turn, then the B that are left  Narayanan and others, 2019
-    interleaved  the same over several pieces per stage, N micro-batches at a time           Narayanan and others, 2021
+    interleaved  the same over several chunks per stage, N micro-batches at a time           Narayanan and others, 2021
 
-A table is data: one interpreter runs it, one event loop times it, one check refuses what could not be run.
+Tables are plain data, shared by the executor, the timing model and the validity check.
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from typing import Literal, NamedTuple
 from geartrain.common.errors import StrategyError
 
 
-class Block(NamedTuple):
-    """What one stage computes at a time for one micro-batch.
+class ScheduleOp(NamedTuple):
+    """A forward or backward pass of one model chunk on one micro-batch.
 
     Attributes:
         kind: "F" for forward, "B" for backward.
-        piece: of the model, 0 at its start.
-        micro_batch: from 0.
+        chunk: Zero-based index of the model chunk.
+        microbatch: Zero-based index of the micro-batch.
     """
 
     kind: Literal["F", "B"]
-    piece: int
-    micro_batch: int
+    chunk: int
+    microbatch: int
 
     def __str__(self) -> str:
-        return f"{self.kind}{self.piece}.{self.micro_batch}"
+        return f"{self.kind}{self.chunk}.{self.microbatch}"
 
 
 @dataclass(frozen=True)
 class ScheduleTable:
-    """The order of every stage's blocks.
+    """A pipeline schedule, as an ordered list of ops per stage.
 
     Attributes:
-        rows: of each stage its blocks, first to last.
-        num_pieces: pieces of the model; piece p lives on stage p mod len(rows).
-        num_micro_batches: of one step.
+        rows: Ops of each stage, in execution order.
+        num_chunks: Number of model chunks. Chunk p runs on stage `p % len(rows)`.
+        num_microbatches: Micro-batches per step.
 
     Example:
         >>> print(gpipe(2, 2))
@@ -55,53 +55,57 @@ class ScheduleTable:
         stage 1  F1.0 F1.1 B1.0 B1.1
     """
 
-    rows: tuple[tuple[Block, ...], ...]
-    num_pieces: int
-    num_micro_batches: int
+    rows: tuple[tuple[ScheduleOp, ...], ...]
+    num_chunks: int
+    num_microbatches: int
 
     def __str__(self) -> str:
         return "\n".join(f"stage {stage}  {' '.join(map(str, row))}" for stage, row in enumerate(self.rows))
 
     @property
-    def words(self) -> str:
-        """The kinds of the blocks, stage by stage, for tables of one piece per stage with micro-batches in their order.
+    def compact_string(self) -> str:
+        """The schedule in the run-length notation of `parse_schedule`, such as `F2BFB/F2BFB`.
 
-        As in `F2BFB/F2BFB`, see `from_words`.
+        It applies to tables with one chunk per stage and micro-batches in order.
         """
         rows = []
         for row in self.rows:
-            runs = [(kind, len(list(same))) for kind, same in itertools.groupby(block.kind for block in row)]
+            runs = [(kind, len(list(same))) for kind, same in itertools.groupby(op.kind for op in row)]
             rows.append("".join(f"{kind}{count if count > 1 else ''}" for kind, count in runs))
         return "/".join(rows)
 
     def check(self) -> None:
-        """StrategyError unless every block is there once, on its stage, and all of them can be run in this order."""
+        """Raise `StrategyError` if an op is missing, repeated or misplaced, or if the order deadlocks."""
         stages = len(self.rows)
         for stage, row in enumerate(self.rows):
-            pieces = range(stage, self.num_pieces, stages)
-            wanted = {Block(kind, p, m) for kind in _KINDS for p in pieces for m in range(self.num_micro_batches)}
-            if wrong := sorted(wanted.symmetric_difference(row)):
-                raise StrategyError(f"stage {stage} must compute each of its blocks once; look at {_some(wrong)}")
-            if len(row) != len(wanted):
-                raise StrategyError(f"stage {stage} computes a block twice: {len(row)} blocks, {len(wanted)} expected")
-        self._run()
+            chunks = range(stage, self.num_chunks, stages)
+            expected = {ScheduleOp(kind, p, m) for kind in _KINDS for p in chunks for m in range(self.num_microbatches)}
+            if wrong := sorted(expected.symmetric_difference(row)):
+                raise StrategyError(f"stage {stage} must compute each of its blocks once; look at {_format_ops(wrong)}")
+            if len(row) != len(expected):
+                raise StrategyError(
+                    f"stage {stage} computes a block twice: {len(row)} blocks, {len(expected)} expected"
+                )
+        self._check_no_deadlock()
 
-    def _run(self) -> None:
-        """Go through all rows as far as their blocks allow it, until nothing is left."""
-        done: set[Block] = set()
-        places = [0] * len(self.rows)
-        moved = True
-        while moved:
-            moved = False
+    def _check_no_deadlock(self) -> None:
+        """Advance each stage as far as dependencies allow, and raise if any op remains."""
+        done: set[ScheduleOp] = set()
+        cursors = [0] * len(self.rows)
+        progressed = True
+        while progressed:
+            progressed = False
             for stage, row in enumerate(self.rows):
-                while places[stage] < len(row) and done.issuperset(needed(row[places[stage]], self.num_pieces)):
-                    done.add(row[places[stage]])
-                    places[stage] += 1
-                    moved = True
+                while cursors[stage] < len(row) and done.issuperset(
+                    op_dependencies(row[cursors[stage]], self.num_chunks)
+                ):
+                    done.add(row[cursors[stage]])
+                    cursors[stage] += 1
+                    progressed = True
         if stuck := [
-            f"stage {stage} at {row[place]}, which needs {_some(missing(row[place], self.num_pieces, done))}"
-            for stage, (row, place) in enumerate(zip(self.rows, places, strict=True))
-            if place < len(row)
+            f"stage {stage} at {row[cursor]}, which needs {_format_ops(unmet_dependencies(row[cursor], self.num_chunks, done))}"
+            for stage, (row, cursor) in enumerate(zip(self.rows, cursors, strict=True))
+            if cursor < len(row)
         ]:
             raise StrategyError("this order of blocks cannot be run, every stage waits: " + "; ".join(stuck))
 
@@ -109,11 +113,11 @@ class ScheduleTable:
 _KINDS: tuple[Literal["F", "B"], ...] = ("F", "B")
 
 
-def from_words(text: str, num_micro_batches: int) -> ScheduleTable:
-    """The table that words stand for: F and B with how often, stages between slashes; checked.
+def parse_schedule(text: str, num_microbatches: int) -> ScheduleTable:
+    """Parse and validate a schedule written as F and B with repeat counts, stages separated by "/".
 
     Example:
-        >>> print(from_words("F2B2/FBFB", 2))
+        >>> print(parse_schedule("F2B2/FBFB", 2))
         stage 0  F0.0 F0.1 B0.0 B0.1
         stage 1  F1.0 B1.0 F1.1 B1.1
     """
@@ -124,83 +128,87 @@ def from_words(text: str, num_micro_batches: int) -> ScheduleTable:
             raise StrategyError(f"{word!r} is not an order of blocks; write F and B with counts, like F2BFB")
         kinds = "".join(kind * int(count or 1) for kind, count in re.findall(r"([FB])([0-9]*)", word))
         counts = {"F": itertools.count(), "B": itertools.count()}
-        rows.append(tuple(Block("F" if kind == "F" else "B", stage, next(counts[kind])) for kind in kinds))
-    table = ScheduleTable(tuple(rows), len(words), num_micro_batches)
+        rows.append(tuple(ScheduleOp("F" if kind == "F" else "B", stage, next(counts[kind])) for kind in kinds))
+    table = ScheduleTable(tuple(rows), len(words), num_microbatches)
     table.check()
     return table
 
 
-def needed(block: Block, num_pieces: int) -> Iterator[Block]:
-    """The blocks that must have been computed before one."""
-    kind, piece, micro_batch = block
+def op_dependencies(op: ScheduleOp, num_chunks: int) -> Iterator[ScheduleOp]:
+    """Yield the ops that must complete before `op`."""
+    kind, chunk, microbatch = op
     if kind == "F":
-        if piece:
-            yield Block("F", piece - 1, micro_batch)
+        if chunk:
+            yield ScheduleOp("F", chunk - 1, microbatch)
         return
-    yield Block("F", piece, micro_batch)
-    if piece < num_pieces - 1:
-        yield Block("B", piece + 1, micro_batch)
+    yield ScheduleOp("F", chunk, microbatch)
+    if chunk < num_chunks - 1:
+        yield ScheduleOp("B", chunk + 1, microbatch)
 
 
-def missing(block: Block, num_pieces: int, done: set[Block]) -> list[Block]:
-    """Of those the ones that have not been."""
-    return [before for before in needed(block, num_pieces) if before not in done]
+def unmet_dependencies(op: ScheduleOp, num_chunks: int, done: set[ScheduleOp]) -> list[ScheduleOp]:
+    """Return the dependencies of `op` that are not in `done`."""
+    return [dependency for dependency in op_dependencies(op, num_chunks) if dependency not in done]
 
 
-def _some(blocks: Sequence[Block]) -> str:
-    return " ".join(map(str, blocks[:4])) + (" ..." if len(blocks) > 4 else "")
+def _format_ops(ops: Sequence[ScheduleOp]) -> str:
+    return " ".join(map(str, ops[:4])) + (" ..." if len(ops) > 4 else "")
 
 
-def gpipe(num_stages: int, num_micro_batches: int) -> ScheduleTable:
-    """All forward blocks, then all backward blocks."""
+def gpipe(num_stages: int, num_microbatches: int) -> ScheduleTable:
+    """Return the GPipe schedule: all forward passes, then all backward passes."""
     rows = tuple(
-        tuple(Block(kind, stage, m) for kind in _KINDS for m in range(num_micro_batches)) for stage in range(num_stages)
+        tuple(ScheduleOp(kind, stage, m) for kind in _KINDS for m in range(num_microbatches))
+        for stage in range(num_stages)
     )
-    return ScheduleTable(rows, num_stages, num_micro_batches)
+    return ScheduleTable(rows, num_stages, num_microbatches)
 
 
-def one_f_one_b(num_stages: int, num_micro_batches: int) -> ScheduleTable:
-    """As few micro-batches under way as keep all stages busy: N - s at stage s."""
+def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
+    """Return the 1F1B schedule, which keeps N - s micro-batches in flight at stage s."""
     rows = []
     for stage in range(num_stages):
-        forward = [Block("F", stage, m) for m in range(num_micro_batches)]
-        backward = [Block("B", stage, m) for m in range(num_micro_batches)]
-        rows.append(_in_turn(forward, backward, num_stages - stage - 1))
-    return ScheduleTable(tuple(rows), num_stages, num_micro_batches)
+        forward = [ScheduleOp("F", stage, m) for m in range(num_microbatches)]
+        backward = [ScheduleOp("B", stage, m) for m in range(num_microbatches)]
+        rows.append(_alternate(forward, backward, num_stages - stage - 1))
+    return ScheduleTable(tuple(rows), num_stages, num_microbatches)
 
 
-def interleaved(num_stages: int, chunks: int, num_micro_batches: int) -> ScheduleTable:
-    """1F1B with `chunks` pieces per stage, which divides the time of filling and draining by `chunks`.
+def interleaved(num_stages: int, chunks: int, num_microbatches: int) -> ScheduleTable:
+    """Return interleaved 1F1B, which divides the pipeline bubble by the `chunks` per stage.
 
         forward unit k of a stage: chunk (k / N) mod c,  micro-batch (k / (N c)) N + k mod N;  backward: chunks reversed
         stage s begins with 2 (N - s - 1) + (c - 1) N forward units
 
-    StrategyError unless the number of micro-batches is a multiple of N.
+    Raises:
+        StrategyError: If the number of micro-batches is not a multiple of N.
     """
-    if num_micro_batches % num_stages:
+    if num_microbatches % num_stages:
         raise StrategyError(
-            f"an interleaved schedule takes micro-batches by as many as there are stages: {num_micro_batches} is no "
-            f"multiple of {num_stages}.\n  give num_microbatches={num_stages * -(-num_micro_batches // num_stages)}"
+            f"an interleaved schedule takes micro-batches by as many as there are stages: {num_microbatches} is no "
+            f"multiple of {num_stages}.\n  give num_microbatches={num_stages * -(-num_microbatches // num_stages)}"
         )
     rows = []
     for stage in range(num_stages):
-        units = [_unit(k, num_stages, chunks) for k in range(num_micro_batches * chunks)]
-        forward = [Block("F", chunk * num_stages + stage, m) for chunk, m in units]
-        backward = [Block("B", (chunks - 1 - chunk) * num_stages + stage, m) for chunk, m in units]
-        rows.append(_in_turn(forward, backward, 2 * (num_stages - stage - 1) + (chunks - 1) * num_stages))
-    return ScheduleTable(tuple(rows), num_stages * chunks, num_micro_batches)
+        units = [_chunk_and_microbatch(k, num_stages, chunks) for k in range(num_microbatches * chunks)]
+        forward = [ScheduleOp("F", chunk * num_stages + stage, m) for chunk, m in units]
+        backward = [ScheduleOp("B", (chunks - 1 - chunk) * num_stages + stage, m) for chunk, m in units]
+        rows.append(_alternate(forward, backward, 2 * (num_stages - stage - 1) + (chunks - 1) * num_stages))
+    return ScheduleTable(tuple(rows), num_stages * chunks, num_microbatches)
 
 
-def _unit(k: int, num_stages: int, chunks: int) -> tuple[int, int]:
+def _chunk_and_microbatch(k: int, num_stages: int, chunks: int) -> tuple[int, int]:
     """Chunk and micro-batch of a stage's k-th unit."""
     group, within = divmod(k, num_stages * chunks)
     return within // num_stages, group * num_stages + within % num_stages
 
 
-def _in_turn(forward: Sequence[Block], backward: Sequence[Block], first: int) -> tuple[Block, ...]:
-    """`first` forward blocks, then forward and backward in turn, then the backward blocks that are left."""
-    first = min(first, len(forward))
-    row = list(forward[:first])
-    for index, block in enumerate(forward[first:]):
-        row += [block, backward[index]]
-    return (*row, *backward[len(forward) - first :])
+def _alternate(
+    forward: Sequence[ScheduleOp], backward: Sequence[ScheduleOp], num_warmup: int
+) -> tuple[ScheduleOp, ...]:
+    """Return `num_warmup` forwards, alternating forwards and backwards, then the remaining backwards."""
+    num_warmup = min(num_warmup, len(forward))
+    row = list(forward[:num_warmup])
+    for index, op in enumerate(forward[num_warmup:]):
+        row += [op, backward[index]]
+    return (*row, *backward[len(forward) - num_warmup :])

@@ -1,28 +1,23 @@
-"""What asynchronous methods with one server share: workers that push and pull, and a server that never waits for all.
+"""Asynchronous parameter server: workers push gradients and pull the model without a barrier.
 
     worker i:   g <- gradient at w_i;  push g;  w_i <- what the server replies
     server:     on a gradient of worker i, computed at version v_i:  tau = v - v_i
-                once `gather` gradients wait (as many as train, if those are fewer):
+                once K = `grads_per_update` gradients wait (or one per active worker, if fewer):
                     w <- update(w, mean of these gradients);  v <- v + 1;  reply w to their workers, v_i <- v
 
-A worker waits for its reply and for nobody else. The server knows v_i, since it sent it: no number travels with a
-gradient. Gradients are `weight_i * W / gather * g_i`, so that those of equal shares are meant.
+A worker waits only for its own reply. The server tracks v_i, so gradients carry no version. They are scaled to
+`weight_i * W / K * g_i`, which gives the mean for equal local batches.
 
-    tau > max_staleness     the gradient is dropped and its worker gets w               (late = "drop")
-    before an update        the oldest gradients come first, and an update waits as long as some gradient that is still
-                            being computed could become older than max_staleness        (late = "block")
+With `on_stale="drop"`, a gradient with tau > `max_staleness` is discarded and its worker receives w. With "block", the
+oldest gradients go first, and an update waits while a gradient still being computed could exceed the bound. Worker i's
+deadline is v_i + `max_staleness`. All deadlines can be met after an update at version v if and only if, for every
+version d, at most K (d - v) of the other workers have a deadline of d or earlier.
 
-With v_i + max_staleness the deadline of worker i and `gather` gradients in each update, all deadlines can be kept after
-an update at version v exactly if, for every version d, at most gather * (d - v) of the others have a deadline up to d.
+The server does not wait for paused, finished or dead workers, but still uses a dead worker's completed push. When all
+have finished, it sends them the final model. Checkpoints are consistent because all workers pause after the same step
+with no gradient in flight, leaving the server with only its model, optimizer and versions.
 
-Pauses and ends. A worker that pauses (to save) or has finished is not waited for. When all have finished, the server
-sends its last model to them, so that all have the same. A saved run is consistent since all workers pause after the
-same step: each has its reply, no gradient is under way, and the server, which has heard of the pauses, holds nothing
-but its model, its optimizer and the versions. A worker whose process dies is not waited for either; what it had pushed
-completely still counts.
-
-A step of the server, in its log, is W answers: as many as all workers take in a step of theirs. It tells the ages of
-the gradients that it used (staleness) and of those that it did not (dropped).
+One server step in the log spans W replies and records the staleness of used and dropped gradients.
 """
 
 from __future__ import annotations
@@ -39,101 +34,101 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.exchange.sharded_optimizer import shard_layout
-from geartrain.perf.cluster.placement import ServicePlace
-from geartrain.training.core.backward import backward, nonfinite_flag_of, on_device
-from geartrain.training.core.buckets import GradientBuckets, Layout, flat_parameters
+from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Effect, Needs, Roles, Strategy
+from geartrain.training.core.strategy import Requirements, Roles, Strategy, TrainingEffect
 from geartrain.training.core.worker import Batch, Batches, Service, StepResult, Task, Worker
 
-_PUSH, _PULL, _WORD, _HEARD, _END = 1, 2, 3, 4, 5
+_PUSH, _PULL, _CONTROL, _ACK, _END = 1, 2, 3, 4, 5
 
-_ARRIVED, _PAUSES, _FINISHES, _LEAVES, _LOST = 0, 1, 2, 3, 4
-"""What the server hears of a worker: a gradient, one of three words that the worker says, or that it is gone."""
+_PUSHED, _PAUSED, _FINISHED, _LEFT, _LOST = 0, 1, 2, 3, 4
+"""Worker events seen by the server: a gradient, one of three control codes, or a lost connection."""
 
-Late = Literal["drop", "block"]
-Post = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
+StalePolicy = Literal["drop", "block"]
+PostFn = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Serving:
-    """When the server updates, and how it replies.
+class AsyncServerConfig:
+    """Update and reply policy of an asynchronous parameter server.
 
     Attributes:
-        gather: gradients in an update.
-        max_staleness: bound on tau, in updates; None: there is none.
-        late: what keeps the bound.
-        blocking: a reply has left before the server goes on; otherwise it is copied, and travels beside later updates.
-            Either way one reply after another leaves: sent at once they would share the wire, and their workers, held
-            up alike, would push at once again and again.
+        grads_per_update: Number of gradients averaged in one update.
+        max_staleness: Bound on staleness in updates, or None for no bound.
+        on_stale: Whether the bound is enforced by dropping gradients or by blocking.
+        blocking: Whether the server waits for each reply to be sent. Otherwise it sends a copy, overlapped with later
+            updates. Replies are always sequential: concurrent ones would share the link and keep their workers pushing
+            at the same time.
     """
 
-    gather: int
+    grads_per_update: int
     max_staleness: int | None = None
-    late: Late = "drop"
+    on_stale: StalePolicy = "drop"
     blocking: bool = False
 
-    def oldest(self, num_workers: int) -> int:
-        """The largest age of a gradient in updates: the bound or, without one, that of workers in turn."""
-        return -(-num_workers // self.gather) - 1 if self.max_staleness is None else self.max_staleness
+    def staleness_bound(self, num_workers: int) -> int:
+        """Return `max_staleness` or, if it is None, the staleness of round-robin workers, in updates."""
+        return -(-num_workers // self.grads_per_update) - 1 if self.max_staleness is None else self.max_staleness
 
-    def check(self, strategy: Strategy, num_workers: int) -> Serving:
-        """StrategyError where so many workers do not have enough gradients, or none of them can be in time."""
-        gather, bound = self.gather, self.max_staleness
-        if gather > num_workers:
+    def check(self, strategy: Strategy, num_workers: int) -> AsyncServerConfig:
+        """Return self, or raise `StrategyError` if the policy cannot be met with `num_workers`."""
+        grads_per_update, bound = self.grads_per_update, self.max_staleness
+        if grads_per_update > num_workers:
             raise StrategyError(
-                f"{strategy.name}: grads_per_update={gather} waits for more gradients than {num_workers} worker(s) "
+                f"{strategy.name}: grads_per_update={grads_per_update} waits for more gradients than {num_workers} worker(s) "
                 f"have under "
                 f"way.\n  use grads_per_update={num_workers} or less, or grads_per_update=none for all"
             )
-        if self.late == "block" and bound is not None and gather * (bound + 1) < num_workers:
-            least = -(-num_workers // gather) - 1
+        if self.on_stale == "block" and bound is not None and grads_per_update * (bound + 1) < num_workers:
+            min_staleness = -(-num_workers // grads_per_update) - 1
             raise StrategyError(
-                f"{strategy}: the first gradients of {num_workers} workers, {gather} in an update, are up to {least} "
-                f"updates old, so no waiting keeps a bound of {bound}.\n  use max_staleness={least}, or on_stale=drop"
+                f"{strategy}: the first gradients of {num_workers} workers, {grads_per_update} in an update, are up to {min_staleness} "
+                f"updates old, so no waiting keeps a bound of {bound}.\n  use max_staleness={min_staleness}, or on_stale=drop"
             )
         return self
 
 
-class ServerUpdate(Protocol):
-    """The optimizer on the server; it changes the model in place.
+class ServerOptimizer(Protocol):
+    """Server-side optimizer that updates the flat model in place.
 
     Attributes:
-        gradient: where the next gradient is put, 1-D.
+        gradient: 1-D buffer for the next gradient.
     """
 
     gradient: Tensor
 
     def apply(self, staleness: Sequence[int]) -> None:
-        """One update with what is in `gradient`, which is the mean of gradients of these ages."""
+        """Take one step with `gradient`, the mean of gradients with the given staleness values."""
 
     def state_dict(self) -> dict[str, Any]: ...
 
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
 
 
-class Past:
-    """The last models that a worker has had, of which each gradient draws one: delay by itself, without other workers.
+class ModelHistory:
+    """A worker's recent models, sampled at random to inject staleness without other workers.
 
     Args:
-        longest: the largest delay, in updates.
-        generator: draws.
+        max_delay: Largest delay in updates.
+        generator: Generator used to sample delays.
     """
 
-    def __init__(self, longest: int, generator: torch.Generator) -> None:
-        self._models: deque[Tensor] = deque(maxlen=longest + 1)
+    def __init__(self, max_delay: int, generator: torch.Generator) -> None:
+        self._models: deque[Tensor] = deque(maxlen=max_delay + 1)
         self._generator = generator
 
     def rewind(self, flat: Tensor) -> int:
-        """Put an older model into `flat`; its age in updates."""
+        """Copy a randomly chosen recent model into `flat` and return its age in updates."""
         delay = int(torch.randint(len(self._models), (), generator=self._generator, device=self._generator.device))
         flat.copy_(self._models[-1 - delay])
         return delay
 
-    def keep(self, flat: Tensor) -> None:
-        """A new model has come."""
+    def append(self, flat: Tensor) -> None:
+        """Store a copy of the newest model."""
         self._models.append(flat.clone())
 
     def state_dict(self) -> dict[str, Any]:
@@ -145,124 +140,126 @@ class Past:
         self._generator.set_state(state["generator"])
 
 
-def one_server() -> Roles:
-    """The server, on a node of its own."""
-    return Roles((ServicePlace("server"),))
+def single_server_roles() -> Roles:
+    """Return roles with one server on a dedicated node."""
+    return Roles((ServicePlacement("server"),))
 
 
-def flat_model(ctx: Context, task: Task) -> tuple[torch.nn.Module, Layout, Tensor]:
-    """The task's model, its layout in one bucket, and the flat tensor that its parameters are views of."""
+def build_flat_model(ctx: Context, task: Task) -> tuple[torch.nn.Module, BucketLayout, Tensor]:
+    """Build the model and return it with its one-bucket layout and the flat tensor backing it."""
     model = task.model(ctx.seed).to(ctx.device)
     layout = shard_layout(model, 1, "even")
-    return model, layout, flat_parameters(layout)
+    return model, layout, flatten_parameters(layout)
 
 
-class AsynchronousServer(Strategy):
-    """A method with one server, which updates as gradients come. It says when, and by which rule."""
+class AsyncServerStrategy(Strategy):
+    """Base class for strategies with one server that updates as gradients arrive."""
 
-    effect: ClassVar[Effect] = "asynchronous"
-    needs = Needs(lanes=True)
+    effect: ClassVar[TrainingEffect] = "asynchronous"
+    requirements = Requirements(background_tasks=True)
     on_lost_worker = "survives"
     on_resize = "own"
 
     @abstractmethod
-    def serving(self, num_workers: int) -> Serving:
-        """When the server updates; StrategyError for numbers of workers that the settings do not fit."""
+    def server_config(self, num_workers: int) -> AsyncServerConfig:
+        """Return the server's policy. Raise `StrategyError` if the options do not suit `num_workers`."""
 
     @abstractmethod
-    def update(self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int) -> ServerUpdate:
-        """What the server does with gradients of the model `flat`, in which tensors of these shapes lie."""
+    def make_server_optimizer(
+        self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int
+    ) -> ServerOptimizer:
+        """Create the server's optimizer for `flat`, which holds tensors of the given shapes."""
 
-    def past(self, ctx: Context) -> Past | None:
-        """Older models, if a worker is to compute gradients at these."""
+    def make_history(self, ctx: Context) -> ModelHistory | None:
+        """Return a history of old models to compute gradients at, or None to use the latest."""
         return None
 
     def roles(self, num_workers: int) -> Roles:
-        self.serving(num_workers)
-        return one_server()
+        self.server_config(num_workers)
+        return single_server_roles()
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        serving = self.serving(ctx.num_workers)
+        config = self.server_config(ctx.num_workers)
         if ctx.role == "worker":
-            return PushingWorker(ctx, task, serving.gather, self.past(ctx))
-        _, layout, flat = flat_model(ctx, task)
+            return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_history(ctx))
+        _, layout, flat = build_flat_model(ctx, task)
         shapes = [parameter.shape for parameter in layout.parameters]
-        return Server(serving, ctx, flat, self.update(task, flat, shapes, ctx.num_workers))
+        return AsyncServerService(config, ctx, flat, self.make_server_optimizer(task, flat, shapes, ctx.num_workers))
 
 
-class ServerLink:
-    """A worker's side of what is said between it and the server.
+class AsyncServerClient:
+    """Worker side of the asynchronous parameter server protocol.
 
     Args:
-        flat: the worker's model, 1-D; what the server replies goes there.
+        flat: The worker's 1-D parameters, overwritten by each reply.
     """
 
     def __init__(self, ctx: Context, flat: Tensor) -> None:
         self._ctx, self._flat, self._server = ctx, flat, ctx.num_workers
-        self._words, self._ends = _word_group(ctx), _word_group(ctx)
+        self._control_group, self._shutdown_group = _new_control_group(ctx), _new_control_group(ctx)
         self._finished = False
 
     def push(self, flat: Tensor) -> None:
-        """Send a gradient, or what takes its place, and wait for the reply."""
+        """Send a gradient or other update and block until the server replies with the model."""
         wait_all(post_send(flat, self._server, self._ctx.everyone, _PUSH))
         self._pull()
 
     def pause(self) -> None:
-        """The worker does not push until the others have paused, too."""
-        self._say(_PAUSES)
-        wait_all(post_recv(_word(self._ctx), self._server, self._words, _HEARD))
+        """Notify the server that this worker will not push until all workers have paused."""
+        self._send_control(_PAUSED)
+        wait_all(post_recv(_control_tensor(self._ctx), self._server, self._control_group, _ACK))
 
     def finish(self) -> None:
-        """Take the server's last model, when all have finished."""
-        self._say(_FINISHES)
+        """Wait for all workers to finish and receive the final model."""
+        self._send_control(_FINISHED)
         self._pull()
         self._finished = True
 
     def close(self) -> None:
         if not self._finished:
-            self._say(_LEAVES)
-        wait_all(post_send(_word(self._ctx), self._server, self._ends, _END))
+            self._send_control(_LEFT)
+        wait_all(post_send(_control_tensor(self._ctx), self._server, self._shutdown_group, _END))
 
     def _pull(self) -> None:
         wait_all(post_recv(self._flat, self._server, self._ctx.everyone, _PULL))
 
-    def _say(self, word: int) -> None:
-        wait_all(post_send(_word(self._ctx, word), self._server, self._words, _WORD))
+    def _send_control(self, code: int) -> None:
+        wait_all(post_send(_control_tensor(self._ctx, code), self._server, self._control_group, _CONTROL))
 
 
-class PushingWorker(Worker):
-    """See the module.
+class AsyncServerWorker(Worker):
+    """Worker that pushes each gradient to an asynchronous server and pulls the latest model.
 
     Args:
-        gather: gradients in an update.
-        past: chooses an older model for each gradient, if there is one.
+        grads_per_update: Number of gradients in one server update.
+        history: If given, supplies an older model for each gradient.
     """
 
-    def __init__(self, ctx: Context, task: Task, gather: int, past: Past | None = None) -> None:
-        self._ctx, self._task, self._past = ctx, task, past
-        self.model, layout, self._flat = flat_model(ctx, task)
-        self._nonfinite_flag = nonfinite_flag_of(self.model)
+    def __init__(self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None = None) -> None:
+        self._ctx, self._task, self._history = ctx, task, history
+        self.model, layout, self._flat = build_flat_model(ctx, task)
+        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
-        self._scale, self._server = ctx.num_workers / gather, ServerLink(ctx, self._flat)
-        if past is not None:
-            past.keep(self._flat)
+        self._scale, self._server = ctx.num_workers / grads_per_update, AsyncServerClient(ctx, self._flat)
+        if history is not None:
+            history.append(self._flat)
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
-        batch = on_device(batches.take(), ctx.device)
-        age = None if self._past is None else self._past.rewind(self._flat)
+        batch = batch_to_device(batches.take(), ctx.device)
+        staleness = None if self._history is None else self._history.rewind(self._flat)
         scaled = Batch(batch.inputs, batch.targets, batch.weight * self._scale)
-        loss = backward(self._task, self.model, scaled, self._buckets, self._nonfinite_flag)
-        self._server.push(self._buckets.flats[0])
-        if self._past is not None:
-            self._past.keep(self._flat)
-        return StepResult(None if ctx.meta else loss.item(), batch.num_samples, staleness=age)
+        loss = forward_backward(self._task, self.model, scaled, self._buckets, self._nonfinite_flag)
+        self._server.push(self._buckets.flat_buffers[0])
+        if self._history is not None:
+            self._history.append(self._flat)
+        return StepResult(None if ctx.meta else loss.item(), batch.num_samples, staleness=staleness)
 
     def pause(self) -> None:
         self._server.pause()
 
     def finish(self) -> None:
-        """Take the server's last model, when all have finished."""
+        """Wait for all workers to finish and receive the final model."""
         self._server.finish()
 
     def close(self) -> None:
@@ -270,143 +267,143 @@ class PushingWorker(Worker):
         self._server.close()
 
     def state_dict(self) -> dict[str, Any]:
-        past = None if self._past is None else self._past.state_dict()
-        return {"model": self.model.state_dict(), "past": past}
+        history = None if self._history is None else self._history.state_dict()
+        return {"model": self.model.state_dict(), "past": history}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
-        if self._past is not None:
-            self._past.load_state_dict(state["past"])
+        if self._history is not None:
+            self._history.load_state_dict(state["past"])
 
 
-class Server(Service):
-    """See the module.
+class AsyncServerService(Service):
+    """Parameter server that applies gradients as they arrive.
 
-    It listens to each worker in lanes of their own, which is also how it learns that one is gone; another one serves.
+    Per-worker background tasks receive messages and detect lost workers. Another task applies the updates.
 
     Args:
-        flat: the model, 1-D.
-        update: changes it.
+        flat: 1-D model parameters.
+        optimizer: Updates `flat` in place.
     """
 
-    def __init__(self, serving: Serving, ctx: Context, flat: Tensor, update: ServerUpdate) -> None:
-        self._serving, self._ctx, self._flat, self._update = serving, ctx, flat, update
+    def __init__(self, config: AsyncServerConfig, ctx: Context, flat: Tensor, optimizer: ServerOptimizer) -> None:
+        self._config, self._ctx, self._flat, self._optimizer = config, ctx, flat, optimizer
         workers = range(ctx.num_workers)
         self._pushed = [torch.empty_like(flat) for _ in workers]
-        self._replies = [flat if serving.blocking else torch.empty_like(flat) for _ in workers]
+        self._replies = [flat if config.blocking else torch.empty_like(flat) for _ in workers]
         self._version, self._step, self._in_step = 0, 0, False
         self._used, self._dropped = list[int](), list[int]()
         self._versions = [0 for _ in workers]
         self._training, self._waiting = set(workers), list[int]()
         self._finishing, self._gone = set[int](), set[int]()
-        self._words, self._ends = _word_group(ctx), _word_group(ctx)
-        self._heard, self._outgoing = ctx.queue(), ctx.queue()
+        self._control_group, self._shutdown_group = _new_control_group(ctx), _new_control_group(ctx)
+        self._events, self._outgoing = ctx.queue(), ctx.queue()
 
     def run(self) -> None:
-        """Serve in a lane until every worker has said that it ends, or is gone."""
+        """Serve in background tasks until every worker has shut down or been lost."""
         ctx = self._ctx
         for worker in range(ctx.num_workers):
-            ctx.spawn(partial(self._hear_pushes, worker), f"pushes-{worker}", daemon=True)
-            ctx.spawn(partial(self._hear_words, worker), f"words-{worker}", daemon=True)
+            ctx.spawn(partial(self._receive_pushes, worker), f"pushes-{worker}", daemon=True)
+            ctx.spawn(partial(self._receive_control, worker), f"words-{worker}", daemon=True)
         ctx.spawn(self._serve, "serve", daemon=True)
-        if not self._serving.blocking:
+        if not self._config.blocking:
             ctx.spawn(self._send_replies, "replies", daemon=True)
-        words = [_word(ctx) for _ in range(ctx.num_workers)]
-        for end in [post_recv(word, worker, self._ends, _END) for worker, word in enumerate(words)]:
-            _wait_if_there(end)
+        codes = [_control_tensor(ctx) for _ in range(ctx.num_workers)]
+        for end in [post_recv(code, worker, self._shutdown_group, _END) for worker, code in enumerate(codes)]:
+            _try_wait(end)
 
-    def _hear_pushes(self, worker: int) -> None:
+    def _receive_pushes(self, worker: int) -> None:
         gradient, group = self._pushed[worker], self._ctx.everyone
-        while _wait_if_there(_post_if_there(post_recv, gradient, worker, group, _PUSH)):
-            self._heard.put((worker, _ARRIVED))
-        self._heard.put((worker, _LOST))
+        while _try_wait(_try_post(post_recv, gradient, worker, group, _PUSH)):
+            self._events.put((worker, _PUSHED))
+        self._events.put((worker, _LOST))
 
-    def _hear_words(self, worker: int) -> None:
-        word = _word(self._ctx)
-        while _wait_if_there(_post_if_there(post_recv, word, worker, self._words, _WORD)):
-            self._heard.put((worker, int(word.item())))
+    def _receive_control(self, worker: int) -> None:
+        code = _control_tensor(self._ctx)
+        while _try_wait(_try_post(post_recv, code, worker, self._control_group, _CONTROL)):
+            self._events.put((worker, int(code.item())))
 
     def _serve(self) -> None:
         while True:
-            worker, what = self._heard.get()
-            if what == _ARRIVED:
+            worker, event = self._events.get()
+            if event == _PUSHED:
                 self._training.add(worker)
                 self._waiting.append(worker)
                 self._drop_stale()
             else:
-                self._rest(worker, what)
+                self._mark_inactive(worker, event)
             while group := self._next_group():
                 self._update_with(group)
                 self._drop_stale()
             if not self._training:
-                self._end()
-                everybody = set(range(self._ctx.num_workers))
-                self._training = everybody - self._finishing - self._gone  # a pause of all is over
-            if what == _PAUSES:
-                _wait_if_there(_post_if_there(post_send, _word(self._ctx), worker, self._words, _HEARD))
+                self._end_step()
+                all_workers = set(range(self._ctx.num_workers))
+                self._training = all_workers - self._finishing - self._gone  # Resume once all have paused.
+            if event == _PAUSED:
+                _try_wait(_try_post(post_send, _control_tensor(self._ctx), worker, self._control_group, _ACK))
             if len(self._finishing | self._gone) == self._ctx.num_workers:
                 for finished in sorted(self._finishing):
                     self._reply(finished)
                 self._finishing.clear()
 
-    def _rest(self, worker: int, why: int) -> None:
-        """A worker will not push for a while, or no more."""
+    def _mark_inactive(self, worker: int, event: int) -> None:
+        """Stop expecting pushes from a worker that paused, finished, left or was lost."""
         self._training.discard(worker)
-        if why == _FINISHES:
+        if event == _FINISHED:
             self._finishing.add(worker)
-        elif why in (_LEAVES, _LOST):
+        elif event in (_LEFT, _LOST):
             self._gone.add(worker)
             self._finishing.discard(worker)
-            if worker in self._waiting and why == _LOST:
-                self._training.add(worker)  # what it pushed still counts; its reply goes nowhere
+            if worker in self._waiting and event == _LOST:
+                self._training.add(worker)  # Its last push is still used, but gets no reply.
 
-    def _age(self, worker: int) -> int:
+    def _staleness(self, worker: int) -> int:
         return self._version - self._versions[worker]
 
     def _drop_stale(self) -> None:
-        """Gradients beyond the bound are not used. Where the server blocks, only a pause makes one so old."""
-        bound = self._serving.max_staleness
-        for worker in [] if bound is None else [w for w in self._waiting if self._age(w) > bound]:
-            self._answer(worker, self._dropped, self._age(worker))
+        """Discard gradients beyond `max_staleness`. In "block" mode only a pause makes them that old."""
+        bound = self._config.max_staleness
+        for worker in [] if bound is None else [w for w in self._waiting if self._staleness(w) > bound]:
+            self._complete_push(worker, self._dropped, self._staleness(worker))
 
     def _next_group(self) -> list[int]:
-        """The workers whose gradients make the next update, in rank order; nobody while it must wait."""
-        size = min(self._serving.gather, len(self._training))
+        """Return the sorted workers whose gradients form the next update, or `[]` if it must wait."""
+        size = min(self._config.grads_per_update, len(self._training))
         if not size or len(self._waiting) < size:
             return []
         oldest = sorted(self._waiting, key=lambda worker: self._versions[worker])[:size]
         return sorted(oldest) if self._keeps_bound(oldest) else []
 
     def _keeps_bound(self, group: Sequence[int]) -> bool:
-        """Whether all others can still be in time after an update with this group; see the module."""
-        serving = self._serving
-        everybody_waits = len(self._waiting) == len(self._training)
-        if serving.late != "block" or serving.max_staleness is None or everybody_waits:
+        """Return whether all other workers can meet the staleness bound after an update with `group`."""
+        config = self._config
+        all_waiting = len(self._waiting) == len(self._training)
+        if config.on_stale != "block" or config.max_staleness is None or all_waiting:
             return True
-        left = sorted(serving.max_staleness - self._age(worker) for worker in self._training.difference(group))
-        in_time = [updates for updates in left if updates >= 0]
-        return all(place < serving.gather * updates for place, updates in enumerate(in_time))
+        slack = sorted(config.max_staleness - self._staleness(worker) for worker in self._training.difference(group))
+        in_time = [updates for updates in slack if updates >= 0]
+        return all(index < config.grads_per_update * updates for index, updates in enumerate(in_time))
 
     def _update_with(self, group: Sequence[int]) -> None:
-        self._begin()
-        ages = [self._age(worker) for worker in group]
-        gradient = self._update.gradient
+        self._begin_step()
+        stalenesses = [self._staleness(worker) for worker in group]
+        gradient = self._optimizer.gradient
         gradient.copy_(self._pushed[group[0]])
         for worker in group[1:]:
             gradient.add_(self._pushed[worker])
-        if len(group) < self._serving.gather:
-            gradient.mul_(self._serving.gather / len(group))
-        self._update.apply(ages)
+        if len(group) < self._config.grads_per_update:
+            gradient.mul_(self._config.grads_per_update / len(group))
+        self._optimizer.apply(stalenesses)
         self._version += 1
-        for worker, age in zip(group, ages, strict=True):
-            self._answer(worker, self._used, age)
+        for worker, staleness in zip(group, stalenesses, strict=True):
+            self._complete_push(worker, self._used, staleness)
 
-    def _answer(self, worker: int, into: list[int], age: int) -> None:
-        """Reply to a worker that waits."""
-        self._begin()
-        into.append(age)
+    def _complete_push(self, worker: int, log: list[int], staleness: int) -> None:
+        """Record a waiting worker's staleness in `log` and reply to it."""
+        self._begin_step()
+        log.append(staleness)
         self._waiting.remove(worker)
-        self._versions[worker] = self._version  # before the worker hears of it: then the state is that after the step
+        self._versions[worker] = self._version  # Set before replying, so that a checkpoint sees the new version.
         if worker in self._gone:
             self._training.discard(worker)
         else:
@@ -414,7 +411,7 @@ class Server(Service):
 
     def _reply(self, worker: int) -> None:
         """Send the model."""
-        if self._serving.blocking:
+        if self._config.blocking:
             self._send(worker)
         else:
             self._replies[worker].copy_(self._flat)
@@ -425,18 +422,18 @@ class Server(Service):
             self._send(self._outgoing.get())
 
     def _send(self, worker: int) -> None:
-        # That a worker is gone is heard elsewhere.
-        _wait_if_there(_post_if_there(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL))
+        # The receiving tasks report lost workers.
+        _try_wait(_try_post(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL))
 
-    def _begin(self) -> None:
-        """Be in a step that has an answer left."""
+    def _begin_step(self) -> None:
+        """Open a logged server step if needed, first closing one that already has W replies."""
         if len(self._used) + len(self._dropped) == self._ctx.num_workers:
-            self._end()
+            self._end_step()
         if not self._in_step:
             self._ctx.mark_step(self._step, "begin")
             self._in_step = True
 
-    def _end(self) -> None:
+    def _end_step(self) -> None:
         if not self._in_step:
             return
         dropped = {"dropped": self._dropped} if self._dropped else {}
@@ -447,7 +444,7 @@ class Server(Service):
     def state_dict(self) -> dict[str, Any]:
         return {
             "flat": self._flat,
-            "update": self._update.state_dict(),
+            "update": self._optimizer.state_dict(),
             "version": self._version,
             "versions": list(self._versions),
             "step": self._step,
@@ -455,24 +452,27 @@ class Server(Service):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._flat.copy_(state["flat"])
-        self._update.load_state_dict(state["update"])
+        self._optimizer.load_state_dict(state["update"])
         self._version, self._step = state["version"], state["step"]
         if len(state["versions"]) == len(self._versions):
             self._versions = list(state["versions"])
-        else:  # of other workers: all count as up to date
+        else:  # The worker count changed: treat all as up to date.
             self._versions = [self._version for _ in self._versions]
 
 
-def _post_if_there(post: Post, tensor: Tensor, worker: int, group: dist.ProcessGroup, tag: int) -> list[dist.Work]:
-    """Post a message; nothing if the worker is gone already."""
+def _try_post(post: PostFn, tensor: Tensor, worker: int, group: dist.ProcessGroup, tag: int) -> list[dist.Work]:
+    """Post a send or receive. Return no work handles if the worker is already lost."""
     try:
         return post(tensor, worker, group, tag)
     except RuntimeError:
         return []
 
 
-def _wait_if_there(works: Sequence[dist.Work]) -> bool:
-    """Wait; False if there is nothing, or the worker goes. Simulated ranks are never gone: their errors are others."""
+def _try_wait(works: Sequence[dist.Work]) -> bool:
+    """Wait for `works`. Return False if there are none or the worker is lost.
+
+    Simulated ranks raise other errors and never count as lost.
+    """
     try:
         wait_all(works)
     except RuntimeError:
@@ -480,13 +480,13 @@ def _wait_if_there(works: Sequence[dist.Work]) -> bool:
     return bool(works)
 
 
-def _word(ctx: Context, word: int = 0) -> Tensor:
-    """One element. It holds a number where the model has none, too: words decide who is waited for."""
-    return torch.full((1,), float(word), device="cpu" if ctx.meta else ctx.device)
+def _control_tensor(ctx: Context, code: int = 0) -> Tensor:
+    """Return a one-element tensor holding `code`. It has real data even in a run on meta tensors."""
+    return torch.full((1,), float(code), device="cpu" if ctx.meta else ctx.device)
 
 
-def _word_group(ctx: Context) -> dist.ProcessGroup:
-    """For one kind of word: lanes that listen for different ones have groups of their own."""
+def _new_control_group(ctx: Context) -> dist.ProcessGroup:
+    """Create a group of all ranks. Each kind of control message needs its own for its listener."""
     group = ctx.group(range(ctx.world_size))
     assert group is not None, "every rank is in it"
     return group

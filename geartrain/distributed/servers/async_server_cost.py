@@ -1,17 +1,15 @@
-"""The closed form of a step with one server that never waits for all, see `geartrain.distributed.servers.async_server`.
+"""Analytical cost model of `geartrain.distributed.servers.async_server`.
 
 For W workers, M bytes of parameters, t_c seconds for a gradient and t_apply for an update with K gradients and the
 copies of the replies:
 
-    alone   = t_c + push + t_apply + pull                             K messages at once in push and in pull
-    wire    = W M / B                                                 the busiest link of all pushes, or of all pulls
-    serving = (W / K) t_apply,  + W M / B where replies are blocking
-    step    = max(alone, wire, serving);   updates per second = W / (K step)
+    uncontended = t_c + push + t_apply + pull       K concurrent messages each way
+    link        = W M / B                           busiest link of all pushes, or of all pulls
+    server      = (W / K) t_apply                   plus W M / B if replies block
+    step        = max(uncontended, link, server);   updates per second = W / (K step)
 
-Bytes in flight are exposed communication: push, pull, and what the busiest link adds to them. The rest is waiting: for
-the server's updates and in its queue. For workers alike.
-
-Where workers take some steps between two pushes, t_c is what all of them compute, and a step the mean of such a round.
+Push, pull and link contention count as exposed communication. Server updates and queueing count as waiting. Workers are
+assumed homogeneous. With several local steps per push, t_c covers all of them and the result is the mean per step.
 """
 
 from __future__ import annotations
@@ -21,116 +19,125 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import Flow
-from geartrain.distributed.servers.async_server import Serving, one_server
+from geartrain.distributed.cost_terms import TransferSpec
+from geartrain.distributed.servers.async_server import AsyncServerConfig, single_server_roles
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute import ComputeModel, Work
+from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.workload.spec import Workload
 
 
 @dataclass(frozen=True, kw_only=True)
-class Round:
-    """From a push to the next one.
+class PushInterval:
+    """The local work between two pushes to the server.
 
     Attributes:
-        pushing: the workers that speak with the server; None: all.
-        steps: of each worker.
-        updating: seconds of a worker's own optimizer in a step.
-        preparing: seconds in which a push is made.
+        pushing_ranks: Workers that communicate with the server, or None for all.
+        steps: Local steps per push.
+        local_update_time: Seconds of a worker's own optimizer step.
+        prepare_time: Seconds to prepare a push.
     """
 
-    pushing: Sequence[int] | None = None
+    pushing_ranks: Sequence[int] | None = None
     steps: int = 1
-    updating: float = 0.0
-    preparing: float = 0.0
+    local_update_time: float = 0.0
+    prepare_time: float = 0.0
 
 
-_EACH_STEP = Round()
+_EACH_STEP = PushInterval()
 
 
-def serving_cost(
-    serving: Serving,
-    updating: float,
+def async_server_step_cost(
+    config: AsyncServerConfig,
+    update_time: float,
     workload: Workload,
-    place: Placement,
+    placement: Placement,
     batch: int,
-    model: ComputeModel,
+    compute_model: ComputeModel,
     *,
-    state: int,
-    past: int = 0,
-    every: Round = _EACH_STEP,
+    state_bytes: int,
+    history_size: int = 0,
+    interval: PushInterval = _EACH_STEP,
 ) -> Cost:
-    """See the module.
+    """Estimate the mean step cost with one asynchronous parameter server.
 
     Args:
-        updating: seconds of the server's optimizer.
-        state: bytes of its state.
-        past: models that a worker keeps beside its own.
-        every: what lies between two pushes.
+        update_time: Seconds of the server's optimizer step.
+        state_bytes: Size of the server's optimizer state.
+        history_size: Number of extra model copies on each worker.
+        interval: Local work between pushes.
     """
-    cost_terms.check_services(place, one_server().services, "an asynchronous server")
-    compute = cost_terms.slowest(workload, place, batch, model)
-    gather, nbytes, server = serving.gather, workload.gradient_bytes, place.num_workers
-    pushing = range(place.num_workers) if every.pushing is None else every.pushing
-    pushes = [(worker, server, nbytes) for worker in pushing]
-    pulls = [(server, worker, nbytes) for worker in pushing]
-    push, pull = (cost_terms.transfer_time(place, _farthest(place, flows, gather)) for flows in (pushes, pulls))
-    apply = updating + _moving(serving, workload, place, model)
-    computing = every.steps * (compute.gradient + every.updating) + every.preparing
-    alone = computing + push + apply + pull
-    wire = max(_busy(place, pushes), _busy(place, pulls))
-    busy = len(pushing) / gather * apply + (_busy(place, pulls) if serving.blocking else 0.0)
+    cost_terms.check_services(placement, single_server_roles().services, "an asynchronous server")
+    compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+    grads_per_update, nbytes, server = config.grads_per_update, workload.gradient_bytes, placement.num_workers
+    pushing_ranks = range(placement.num_workers) if interval.pushing_ranks is None else interval.pushing_ranks
+    pushes = [(worker, server, nbytes) for worker in pushing_ranks]
+    pulls = [(server, worker, nbytes) for worker in pushing_ranks]
+    push, pull = (
+        cost_terms.transfer_time(placement, _slowest_flows(placement, flows, grads_per_update))
+        for flows in (pushes, pulls)
+    )
+    apply = update_time + _copy_and_reduce_time(config, workload, placement, compute_model)
+    compute_time = interval.steps * (compute.forward_backward + interval.local_update_time) + interval.prepare_time
+    uncontended_time = compute_time + push + apply + pull
+    link_time = max(_busiest_link_time(placement, pushes), _busiest_link_time(placement, pulls))
+    server_time = len(pushing_ranks) / grads_per_update * apply + (
+        _busiest_link_time(placement, pulls) if config.blocking else 0.0
+    )
     return Cost(
-        compute=computing / every.steps,
-        exposed_communication=(push + pull + max(0.0, wire - alone)) / every.steps,
-        wait=(apply + max(0.0, busy - max(alone, wire))) / every.steps,
+        compute=compute_time / interval.steps,
+        exposed_communication=(push + pull + max(0.0, link_time - uncontended_time)) / interval.steps,
+        wait=(apply + max(0.0, server_time - max(uncontended_time, link_time))) / interval.steps,
         sent=tuple(
-            Traffic(nbytes=count * nbytes, messages=count).per(every.steps)
-            for count in [*(int(worker in pushing) for worker in range(server)), len(pushing)]
+            Traffic(nbytes=count * nbytes, messages=count).amortized(interval.steps)
+            for count in [*(int(worker in pushing_ranks) for worker in range(server)), len(pushing_ranks)]
         ),
         memory=cost_terms.worker_memory(
-            workload, compute.samples, optimizer=0.0, gradients="moved", past=past * nbytes
+            workload, compute.samples, optimizer=0.0, gradients="moved", past=history_size * nbytes
         ),
-        services=(_server_memory(serving, workload, server, state),),
-        notes=_notes(serving, server),
+        services=(_server_memory(config, workload, server, state_bytes),),
+        notes=_notes(config, server),
     )
 
 
-def _server_memory(serving: Serving, workload: Workload, workers: int, state: int) -> dict[str, int]:
-    """A gradient of each worker and one for the update; replies are copies, or the model itself."""
+def _server_memory(config: AsyncServerConfig, workload: Workload, workers: int, state_bytes: int) -> dict[str, int]:
+    """Return server bytes by category, with a gradient per worker, their sum and any reply copies."""
     nbytes = workload.gradient_bytes
-    replies = 0 if serving.blocking else workers * nbytes
-    return cost_terms.server_memory(workload, nbytes, gradients=(1 + workers) * nbytes, state=state, replies=replies)
+    replies = 0 if config.blocking else workers * nbytes
+    return cost_terms.server_memory(
+        workload, nbytes, gradients=(1 + workers) * nbytes, state=state_bytes, replies=replies
+    )
 
 
-def _notes(serving: Serving, workers: int) -> tuple[str, ...]:
+def _notes(config: AsyncServerConfig, workers: int) -> tuple[str, ...]:
     notes = []
-    if 1 < serving.gather < workers:
+    if 1 < config.grads_per_update < workers:
         notes.append("an estimate: who meets whom in an update depends on the workers' speeds")
-    if serving.max_staleness is not None and serving.late == "block":
+    if config.max_staleness is not None and config.on_stale == "block":
         notes.append("without what workers wait to keep the bound on staleness")
     return tuple(notes)
 
 
-def _farthest(place: Placement, flows: list[Flow], count: int) -> list[Flow]:
-    """The messages that take longest by themselves."""
-    return sorted(flows, key=lambda flow: cost_terms.transfer_time(place, [flow]), reverse=True)[:count]
+def _slowest_flows(placement: Placement, flows: list[TransferSpec], count: int) -> list[TransferSpec]:
+    """Return the `count` flows with the longest uncontended transfer time."""
+    return sorted(flows, key=lambda flow: cost_terms.transfer_time(placement, [flow]), reverse=True)[:count]
 
 
-def _busy(place: Placement, flows: Iterable[Flow]) -> float:
-    """Seconds in which the busiest link is busy."""
+def _busiest_link_time(placement: Placement, flows: Iterable[TransferSpec]) -> float:
+    """Return the seconds for which `flows` occupy their most loaded link."""
     load: dict[int, int] = defaultdict(int)
     for source, target, nbytes in flows:
-        for link in place.route(source, target).links:
+        for link in placement.route(source, target).links:
             load[link] += nbytes
-    return max((nbytes / place.links[link].capacity for link, nbytes in load.items()), default=0.0)
+    return max((nbytes / placement.links[link].capacity for link, nbytes in load.items()), default=0.0)
 
 
-def _moving(serving: Serving, workload: Workload, place: Placement, model: ComputeModel) -> float:
-    """Seconds in which the server gathers gradients and copies replies."""
-    server, numel = place.num_workers, workload.num_parameters
-    copies = 1 + (0 if serving.blocking else serving.gather)
-    copy = Work("copy", 0.0, 2 * workload.gradient_bytes, workload.dtype)
-    adding = (serving.gather - 1) * cost_terms.reduce_time(place, server, numel, workload, model)
-    return copies * cost_terms.work_time(copy, place, server, model) + adding
+def _copy_and_reduce_time(
+    config: AsyncServerConfig, workload: Workload, placement: Placement, compute_model: ComputeModel
+) -> float:
+    """Return the seconds per update that the server spends summing gradients and copying replies."""
+    server, numel = placement.num_workers, workload.num_parameters
+    copies = 1 + (0 if config.blocking else config.grads_per_update)
+    copy = OpCost("copy", 0.0, 2 * workload.gradient_bytes, workload.dtype)
+    add_time = (config.grads_per_update - 1) * cost_terms.reduce_time(placement, server, numel, workload, compute_model)
+    return copies * cost_terms.op_time(copy, placement, server, compute_model) + add_time

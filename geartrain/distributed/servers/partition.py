@@ -1,4 +1,4 @@
-"""How a model is cut up among parameter servers, in one place or in several racks."""
+"""Partitioning of a model across parameter servers in one or more racks."""
 
 from __future__ import annotations
 
@@ -11,77 +11,79 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from geartrain.distributed.exchange.sharded_optimizer import Split, assign_tensors, shard_layout, shard_sizes
-from geartrain.training.core.buckets import Layout, even_cuts, trainable
+from geartrain.distributed.exchange.sharded_optimizer import PartitionMode, assign_tensors, shard_layout, shard_sizes
+from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
 
-Cut = Callable[[Sequence[int], int], "Parts"]
-"""Cuts up a model, from the number of elements of each tensor and the bytes of an element."""
+PartitionFn = Callable[[Sequence[int], int], "ServerPartition"]
+"""Maps the element count of each tensor and the bytes per element to a `ServerPartition`."""
 
 
 def rack_workers(rack: int, num_racks: int, num_workers: int) -> range:
-    """The workers of a rack, over which they are spread evenly."""
-    cuts = even_cuts(num_workers, num_racks)
-    return range(cuts[rack], cuts[rack + 1])
+    """Return the ranks in `rack`, with workers spread evenly over racks."""
+    offsets = even_split_offsets(num_workers, num_racks)
+    return range(offsets[rack], offsets[rack + 1])
 
 
 @dataclass(frozen=True)
-class Parts:
-    """What travels as one, and is summed and updated at once. Part p belongs to server p mod `num_servers`.
+class ServerPartition:
+    """A split of the flat model into chunks. Server `p % num_servers` owns chunk p.
+
+    Each chunk is sent, summed and updated as a unit.
 
     Attributes:
-        num_servers: of all racks together; they are numbered rack by rack.
-        sizes: elements of each part; the parts lie one after another in a flat tensor.
-        overlap: parts are pushed as backward makes their gradients, the last one first.
-        num_racks: workers and servers are spread evenly over so many racks, and workers speak with servers of their
-            own rack only.
+        num_servers: Total number of servers, numbered rack by rack.
+        sizes: Element count of each consecutive chunk.
+        overlap: Whether chunks are pushed during backward, last chunk first.
+        num_racks: Racks over which workers and servers are spread evenly. Workers contact only their own rack's
+            servers.
     """
 
     num_servers: int
-    split: Split
+    mode: PartitionMode
     overlap: bool
     sizes: tuple[int, ...]
     num_racks: int = 1
 
     @classmethod
-    def of_model(cls, model: nn.Module, cut: Cut) -> Parts:
-        parameters = trainable(model)
-        return cut([parameter.numel() for parameter in parameters], parameters[0].element_size())
+    def from_model(cls, model: nn.Module, partition_fn: PartitionFn) -> ServerPartition:
+        parameters = trainable_parameters(model)
+        return partition_fn([parameter.numel() for parameter in parameters], parameters[0].element_size())
 
     @classmethod
-    def cut(
+    def from_numels(
         cls,
         numels: Sequence[int],
-        element: int,
+        element_size: int,
         num_servers: int,
-        split: Split,
-        part_size: int | None,
+        mode: PartitionMode,
+        chunk_size: int | None,
         overlap: bool,
         num_racks: int = 1,
-    ) -> Parts:
-        """The parts of a model whose tensors have these numbers of elements, of `element` bytes each."""
-        if part_size is None:
-            sizes = shard_sizes(numels, num_servers, split)
+    ) -> ServerPartition:
+        """Partition tensors with the given element counts. `element_size` and `chunk_size` are in bytes."""
+        if chunk_size is None:
+            sizes = shard_sizes(numels, num_servers, mode)
         else:
-            of_each = math.ceil(sum(numels) * element / (num_servers * max(part_size, element)))
-            sizes = shard_sizes(numels, num_servers * max(1, of_each), "even")
-        return cls(num_servers, split, overlap, tuple(sizes), num_racks)
+            chunks_per_server = math.ceil(sum(numels) * element_size / (num_servers * max(chunk_size, element_size)))
+            sizes = shard_sizes(numels, num_servers * max(1, chunks_per_server), "even")
+        return cls(num_servers, mode, overlap, tuple(sizes), num_racks)
 
     @property
     def order(self) -> range:
-        """In which parts are pushed and served."""
+        """Chunk indices in the order they are pushed and served."""
         return range(len(self.sizes))[:: -1 if self.overlap else 1]
 
     @property
     def servers_per_rack(self) -> int:
         return self.num_servers // self.num_racks
 
-    def owner(self, part: int) -> int:
-        """The server that updates a part."""
-        return part % self.num_servers
+    def owner(self, chunk: int) -> int:
+        """Return the server that updates `chunk`."""
+        return chunk % self.num_servers
 
-    def entry(self, part: int, rack: int) -> int:
-        """The server to which the workers of a rack push a part; in one of the racks it is the owner."""
-        return rack * self.servers_per_rack + part % self.servers_per_rack
+    def rack_server(self, chunk: int, rack: int) -> int:
+        """Return the server to which the workers of `rack` push `chunk`. In one rack this is the owner."""
+        return rack * self.servers_per_rack + chunk % self.servers_per_rack
 
     def rack_of(self, server: int) -> int:
         return server // self.servers_per_rack
@@ -90,34 +92,35 @@ class Parts:
         """The workers of a rack."""
         return rack_workers(rack, self.num_racks, num_workers)
 
-    def owned(self, server: int) -> list[int]:
-        """The parts that a server updates, as they are served; without empty ones."""
-        return [part for part in self.order if self.sizes[part] and self.owner(part) == server]
+    def owned_chunks(self, server: int) -> list[int]:
+        """Return the non-empty chunks that `server` updates, in serving order."""
+        return [chunk for chunk in self.order if self.sizes[chunk] and self.owner(chunk) == server]
 
-    def relayed(self, server: int) -> list[int]:
-        """The parts that a server sums for its rack and passes on to their owners, as they are served."""
+    def relayed_chunks(self, server: int) -> list[int]:
+        """Return the chunks that `server` sums for its rack and forwards to their owners, in order."""
         rack = self.rack_of(server)
-        entering = [part for part in self.order if self.sizes[part] and self.entry(part, rack) == server]
-        return [part for part in entering if self.owner(part) != server]
+        received = [chunk for chunk in self.order if self.sizes[chunk] and self.rack_server(chunk, rack) == server]
+        return [chunk for chunk in received if self.owner(chunk) != server]
 
-    def layout(self, model: nn.Module) -> Layout:
-        """The model's parameters in one flat tensor, with a bucket for each part."""
-        parameters = shard_layout(model, self.num_servers, self.split).parameters
-        return Layout(parameters, tuple(itertools.accumulate(self.sizes, initial=0)))
+    def layout(self, model: nn.Module) -> BucketLayout:
+        """Return a flat layout of the model's parameters with one bucket per chunk."""
+        parameters = shard_layout(model, self.num_servers, self.mode).parameters
+        return BucketLayout(parameters, tuple(itertools.accumulate(self.sizes, initial=0)))
 
     def shapes(self, model: nn.Module, server: int) -> list[torch.Size] | None:
-        """Of the tensors of a server that has whole ones, in order."""
-        if self.split == "even":
+        """Return the shapes of the tensors on `server`, or None if the partition splits tensors."""
+        if self.mode == "even":
             return None
-        parameters = trainable(model)
+        parameters = trainable_parameters(model)
         return [parameters[index].shape for index in assign_tensors(len(parameters), self.num_servers)[server]]
 
-    def reaching(self, numels: Sequence[int]) -> list[Sequence[int]]:
-        """For each part, the positions of the tensors, of so many elements, that reach into it."""
-        if self.split == "tensors":
+    def overlapping_tensors(self, numels: Sequence[int]) -> list[Sequence[int]]:
+        """Return, for each chunk, the indices of the tensors that overlap it."""
+        if self.mode == "tensors":
             return list(assign_tensors(len(numels), self.num_servers))
         ends = list(itertools.accumulate(numels, initial=0))
-        cuts = itertools.pairwise(itertools.accumulate(self.sizes, initial=0))
+        offsets = itertools.pairwise(itertools.accumulate(self.sizes, initial=0))
         return [
-            range(bisect_right(ends, begin) - 1, bisect_left(ends, end)) if begin < end else [] for begin, end in cuts
+            range(bisect_right(ends, begin) - 1, bisect_left(ends, end)) if begin < end else []
+            for begin, end in offsets
         ]

@@ -1,12 +1,11 @@
-"""Parameter servers that wait for all workers: workers push gradients and pull new values, servers sum and update.
+"""Synchronous parameter servers, which sum the gradients of all workers before each update.
 
-    worker:             push each part's gradients to the server of its rack;  receive the part's new values
-    server, its parts:  wait for the workers of its rack, and for the sums of the other racks;  add in order;  update;
-                        send the new values to those workers, and to the servers of the other racks
-    server, others:     wait for the workers of its rack;  add in order;  send the sum to the part's owner;
-                        pass on its new values to the workers
+    worker:         push each chunk's gradient to its rack's server;  receive the new values
+    owned chunks:   sum this rack's gradients and the other racks' sums in order;  update;
+                    send the new values to this rack's workers and the other racks' servers
+    relayed chunks: sum this rack's gradients in order;  send the sum to the owner;  forward its new values
 
-With one rack a server has no others. New values come without being asked for.
+With one rack nothing is relayed. Servers send new values without a request.
 """
 
 from __future__ import annotations
@@ -21,79 +20,82 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.sharded_optimizer import ShardUpdate, add_in_order
-from geartrain.distributed.servers.partition import Cut, Parts
-from geartrain.distributed.servers.sync_server_cost import cost
-from geartrain.training.authoring import Batches, Context, Needs, Service, StepResult, Strategy, Task, Worker
-from geartrain.training.core.backward import backward, nonfinite_flag_of, on_device
-from geartrain.training.core.buckets import Bucket, GradientBuckets, flat_parameters
+from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, add_in_order
+from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
+from geartrain.distributed.servers.sync_server_cost import sync_server_step_cost
+from geartrain.training.authoring import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
+from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
 
-_OfPart = Callable[[int], list[dist.Work]]
+_ChunkHandler = Callable[[int], list[dist.Work]]
 
 _END = 1
 
 
-class SynchronousServers(Strategy):
-    """A method whose workers push gradients to servers that wait for all of them. It says how the model is cut up.
+class SyncServerStrategy(Strategy):
+    """Base class for synchronous parameter server strategies. Subclasses define the partition.
 
     Attributes:
-        placement: "own": servers have machines of their own; "colocated": they share devices with workers.
+        placement: "dedicated" gives servers their own nodes. "colocated" shares devices with workers.
     """
 
     placement: Literal["dedicated", "colocated"]
-    needs = Needs(lanes=True)
+    requirements = Requirements(background_tasks=True)
     on_resize = "equal"
 
     @abstractmethod
-    def cut(self, numels: Sequence[int], element: int) -> Parts:
-        """Which server has what, see `server_parts`: of tensors with so many elements, of so many bytes each."""
+    def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
+        """Partition tensors of `numels` elements, each `element_size` bytes, across the servers."""
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return PushingWorker(ctx, task, self.cut) if ctx.role == "worker" else Server(ctx, task, self.cut)
+        return (
+            SyncServerWorker(ctx, task, self.make_partition)
+            if ctx.role == "worker"
+            else SyncServerService(ctx, task, self.make_partition)
+        )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        cost_terms.check_services(place, self.roles(place.num_workers).services, self)
-        return cost(self.cut, workload, place, batch, model, colocated=self.placement == "colocated")
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
+        return sync_server_step_cost(
+            self.make_partition, workload, placement, batch, compute_model, colocated=self.placement == "colocated"
+        )
 
 
-class PushingWorker(Worker):
-    """Pushes gradients and pulls new values, part by part.
+class SyncServerWorker(Worker):
+    """Worker that pushes gradients to synchronous servers and pulls new values, chunk by chunk."""
 
-    Args:
-        ctx, task: as in `bind`.
-        cut: how the model is cut up.
-    """
-
-    def __init__(self, ctx: Context, task: Task, cut: Cut) -> None:
+    def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
         self._ctx, self._task = ctx, task
         self.model = task.model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = nonfinite_flag_of(self.model)
-        self._parts = parts = Parts.of_model(self.model, cut)
-        self._rack = next(r for r in range(parts.num_racks) if ctx.rank in parts.workers(r, ctx.num_workers))
-        layout = parts.layout(self.model)
-        self._flat = flat_parameters(layout)
+        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
+        self._partition = partition = ServerPartition.from_model(self.model, partition_fn)
+        self._rack = next(r for r in range(partition.num_racks) if ctx.rank in partition.workers(r, ctx.num_workers))
+        layout = partition.layout(self.model)
+        self._flat = flatten_parameters(layout)
         # During backward the old values are still needed; after it the new ones are received into their place.
-        self._new = torch.empty_like(self._flat) if parts.overlap else self._flat
-        self._arriving = [self._new[part] for part in layout.slices()]
-        self._buckets = GradientBuckets([layout], self._exchange, overlap=parts.overlap, in_order=False)
+        self._new_params = torch.empty_like(self._flat) if partition.overlap else self._flat
+        self._recv_views = [self._new_params[chunk] for chunk in layout.slices()]
+        self._buckets = GradientBuckets([layout], self._exchange, overlap=partition.overlap, in_order=False)
         self._works: list[dist.Work] = []
         self._control = _control_group(ctx)
 
-    def _exchange(self, part: Bucket) -> None:
-        """Push the gradients of a part and be ready for its new values."""
-        server = self._ctx.num_workers + self._parts.entry(part.index, self._rack)
-        self._works += post_send(part.flat, server, self._ctx.everyone, _push(part.index))
-        self._works += post_recv(self._arriving[part.index], server, self._ctx.everyone, _pull(part.index))
+    def _exchange(self, chunk: Bucket) -> None:
+        """Start sending a chunk's gradient and receiving its new values."""
+        server = self._ctx.num_workers + self._partition.rack_server(chunk.index, self._rack)
+        self._works += post_send(chunk.flat, server, self._ctx.everyone, _push_tag(chunk.index))
+        self._works += post_recv(self._recv_views[chunk.index], server, self._ctx.everyone, _pull_tag(chunk.index))
 
     def step(self, batches: Batches) -> StepResult:
-        batch = on_device(batches.take(), self._ctx.device)
-        loss = backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        batch = batch_to_device(batches.take(), self._ctx.device)
+        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
         wait_all(self._works)
         self._works.clear()
-        if self._new is not self._flat:
-            self._flat.copy_(self._new)
+        if self._new_params is not self._flat:
+            self._flat.copy_(self._new_params)
         return StepResult(None if self._ctx.meta else loss.item(), batch.num_samples)
 
     def state_dict(self) -> dict[str, Any]:
@@ -105,90 +107,92 @@ class PushingWorker(Worker):
     def close(self) -> None:
         self._buckets.close()
         end = torch.zeros(1, device=self._ctx.device)
-        servers = range(self._ctx.num_workers, self._ctx.num_workers + self._parts.num_servers)
+        servers = range(self._ctx.num_workers, self._ctx.num_workers + self._partition.num_servers)
         wait_all([work for server in servers for work in post_send(end, server, self._control, _END)])
 
 
-class Server(Service):
-    """Updates its own parts, and stands between its rack and the owners of others.
+class SyncServerService(Service):
+    """Server that updates its own chunks and relays others between its rack and their owners.
 
-    Lanes listen, each for what comes in one order; all work is done in another one, as it comes in.
+    One background task receives each ordered message stream, and another handles chunks as they arrive.
     """
 
-    def __init__(self, ctx: Context, task: Task, cut: Cut) -> None:
+    def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
         self._ctx, self._step, server = ctx, 0, ctx.rank - ctx.num_workers
         model = task.model(ctx.seed).to(ctx.device)
-        self._parts = parts = Parts.of_model(model, cut)
-        self._rack = parts.rack_of(server)
-        self._workers = parts.workers(self._rack, ctx.num_workers)
-        self._others = [rack for rack in range(parts.num_racks) if rack != self._rack]
-        self._owned, self._relayed = parts.owned(server), parts.relayed(server)
-        layout = parts.layout(model)
-        flat, places = flat_parameters(layout), layout.slices()
-        self._values = {part: flat[places[part]].clone() for part in (*self._owned, *self._relayed)}
-        self._pushed = {part: [torch.empty_like(value) for _ in self._workers] for part, value in self._values.items()}
-        # The sum of a rack is made in the place of its first worker's gradients.
-        self._sums = {part: self._rack_sums(part) for part in self._owned}
-        shapes = parts.shapes(model, server)
-        self._updates = {
-            part: ShardUpdate(task, self._values[part], self._pushed[part][0], shapes) for part in self._owned
+        self._partition = partition = ServerPartition.from_model(model, partition_fn)
+        self._rack = partition.rack_of(server)
+        self._workers = partition.workers(self._rack, ctx.num_workers)
+        self._other_racks = [rack for rack in range(partition.num_racks) if rack != self._rack]
+        self._owned, self._relayed = partition.owned_chunks(server), partition.relayed_chunks(server)
+        layout = partition.layout(model)
+        flat, slices = flatten_parameters(layout), layout.slices()
+        self._values = {chunk: flat[slices[chunk]].clone() for chunk in (*self._owned, *self._relayed)}
+        self._pushed = {
+            chunk: [torch.empty_like(value) for _ in self._workers] for chunk, value in self._values.items()
         }
-        self._heard, self._control = ctx.queue(), _control_group(ctx)
+        # The rack's sum is accumulated in its first worker's buffer.
+        self._sums = {chunk: self._rack_sums(chunk) for chunk in self._owned}
+        shapes = partition.shapes(model, server)
+        self._optimizers = {
+            chunk: ShardOptimizer(task, self._values[chunk], self._pushed[chunk][0], shapes) for chunk in self._owned
+        }
+        self._events, self._control = ctx.queue(), _control_group(ctx)
 
-    def _rack_sums(self, part: int) -> list[Tensor]:
-        """Where the sum of each rack will be."""
-        own, racks = self._pushed[part][0], range(self._parts.num_racks)
-        return [own if rack == self._rack else torch.empty_like(own) for rack in racks]
+    def _rack_sums(self, chunk: int) -> list[Tensor]:
+        """Return one buffer per rack for that rack's gradient sum."""
+        local_sum, racks = self._pushed[chunk][0], range(self._partition.num_racks)
+        return [local_sum if rack == self._rack else torch.empty_like(local_sum) for rack in racks]
 
     def run(self) -> None:
-        """Serve in lanes until every worker has said that it ends; what they then wait for never comes."""
+        """Serve in daemon background tasks until every worker has sent its shutdown message."""
         ctx = self._ctx
-        listening = [
+        listeners = [
             ("gradients", self._owned, self._receive_gradients, self._update),
-            ("pushes", self._relayed, self._receive_pushes, self._pass_on_sum),
-            ("values", self._relayed, self._receive_values, self._hand_out),
+            ("pushes", self._relayed, self._receive_pushes, self._forward_sum),
+            ("values", self._relayed, self._receive_values, self._send_to_workers),
         ]
-        for name, parts, receive, react in listening:
-            if parts:
-                ctx.spawn(partial(self._listen, parts, receive, react), name, daemon=True)
+        for name, chunks, receive, handler in listeners:
+            if chunks:
+                ctx.spawn(partial(self._listen, chunks, receive, handler), name, daemon=True)
         if self._values:
             ctx.spawn(partial(self._serve, len(self._owned) + 2 * len(self._relayed)), "serve", daemon=True)
         ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
         wait_all([work for w, end in enumerate(ends) for work in post_recv(end, w, self._control, _END)])
 
-    def _listen(self, parts: Sequence[int], receive: _OfPart, react: _OfPart) -> None:
+    def _listen(self, chunks: Sequence[int], receive: _ChunkHandler, handler: _ChunkHandler) -> None:
         while True:
-            for part, works in [(part, receive(part)) for part in parts]:
+            for chunk, works in [(chunk, receive(chunk)) for chunk in chunks]:
                 wait_all(works)
-                self._heard.put((react, part))
+                self._events.put((handler, chunk))
 
-    def _serve(self, events: int) -> None:
-        """Steps of so many events."""
+    def _serve(self, events_per_step: int) -> None:
+        """Handle events forever, logging one step per `events_per_step` events."""
         while True:
-            react, part = self._heard.get()
-            step, self._step = self._step, self._step + 1  # when workers hear of it, the state is that after the step
+            handler, chunk = self._events.get()
+            step, self._step = self._step, self._step + 1  # Advance before replying, so that a checkpoint sees it.
             self._ctx.mark_step(step, "begin")
-            sent = react(part)
-            for _ in range(events - 1):
-                react, part = self._heard.get()
-                sent += react(part)
+            sent = handler(chunk)
+            for _ in range(events_per_step - 1):
+                handler, chunk = self._events.get()
+                sent += handler(chunk)
             wait_all(sent)
             self._ctx.mark_step(step, "end")
 
-    def _update(self, part: int) -> list[dist.Work]:
+    def _update(self, chunk: int) -> list[dist.Work]:
         """Sum over the rack's workers, then over the racks; update, and send the new values."""
-        add_in_order(self._pushed[part], into=0)
-        add_in_order(self._sums[part], into=self._rack)
-        self._updates[part].apply()
-        farther = [self._server(part, rack) for rack in self._others]
-        return self._send(self._values[part], farther, _pull(part)) + self._hand_out(part)
+        add_in_order(self._pushed[chunk], into=0)
+        add_in_order(self._sums[chunk], into=self._rack)
+        self._optimizers[chunk].apply()
+        remote_servers = [self._server(chunk, rack) for rack in self._other_racks]
+        return self._send(self._values[chunk], remote_servers, _pull_tag(chunk)) + self._send_to_workers(chunk)
 
-    def _pass_on_sum(self, part: int) -> list[dist.Work]:
-        add_in_order(self._pushed[part], into=0)
-        return self._send(self._pushed[part][0], [self._owner(part)], _push(part))
+    def _forward_sum(self, chunk: int) -> list[dist.Work]:
+        add_in_order(self._pushed[chunk], into=0)
+        return self._send(self._pushed[chunk][0], [self._owner(chunk)], _push_tag(chunk))
 
-    def _hand_out(self, part: int) -> list[dist.Work]:
-        return self._send(self._values[part], self._workers, _pull(part))
+    def _send_to_workers(self, chunk: int) -> list[dist.Work]:
+        return self._send(self._values[chunk], self._workers, _pull_tag(chunk))
 
     def _send(self, tensor: Tensor, ranks: Iterable[int], tag: int) -> list[dist.Work]:
         return [work for rank in ranks for work in post_send(tensor, rank, self._ctx.everyone, tag)]
@@ -197,54 +201,56 @@ class Server(Service):
         pairs = zip(into, ranks, strict=True)
         return [work for tensor, rank in pairs for work in post_recv(tensor, rank, self._ctx.everyone, tag)]
 
-    def _receive_pushes(self, part: int) -> list[dist.Work]:
-        return self._receive(self._pushed[part], self._workers, _push(part))
+    def _receive_pushes(self, chunk: int) -> list[dist.Work]:
+        return self._receive(self._pushed[chunk], self._workers, _push_tag(chunk))
 
-    def _receive_gradients(self, part: int) -> list[dist.Work]:
-        """What this rack's workers push, and the sums of the other racks."""
-        sums = [self._sums[part][rack] for rack in self._others]
-        farther = [self._server(part, rack) for rack in self._others]
-        return self._receive_pushes(part) + self._receive(sums, farther, _push(part))
+    def _receive_gradients(self, chunk: int) -> list[dist.Work]:
+        """Post receives for this rack's gradients and the other racks' sums."""
+        sums = [self._sums[chunk][rack] for rack in self._other_racks]
+        remote_servers = [self._server(chunk, rack) for rack in self._other_racks]
+        return self._receive_pushes(chunk) + self._receive(sums, remote_servers, _push_tag(chunk))
 
-    def _receive_values(self, part: int) -> list[dist.Work]:
-        return self._receive([self._values[part]], [self._owner(part)], _pull(part))
+    def _receive_values(self, chunk: int) -> list[dist.Work]:
+        return self._receive([self._values[chunk]], [self._owner(chunk)], _pull_tag(chunk))
 
-    def _server(self, part: int, rack: int) -> int:
-        """The rank of the server through which a rack's gradients of a part go."""
-        return self._ctx.num_workers + self._parts.entry(part, rack)
+    def _server(self, chunk: int, rack: int) -> int:
+        """Return the rank of the server that handles `chunk` for `rack`."""
+        return self._ctx.num_workers + self._partition.rack_server(chunk, rack)
 
-    def _owner(self, part: int) -> int:
-        return self._ctx.num_workers + self._parts.owner(part)
+    def _owner(self, chunk: int) -> int:
+        return self._ctx.num_workers + self._partition.owner(chunk)
 
     def state_dict(self) -> dict[str, Any]:
         owned = sorted(self._owned)
         return {
-            "shard": torch.cat([self._values[part] for part in owned]) if owned else torch.empty(0),
-            "updates": [self._updates[part].state_dict() for part in owned],
+            "shard": torch.cat([self._values[chunk] for chunk in owned]) if owned else torch.empty(0),
+            "updates": [self._optimizers[chunk].state_dict() for chunk in owned],
             "step": self._step,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         owned = sorted(self._owned)
         self._step = state["step"]
-        for part, values in zip(owned, state["shard"].split([self._parts.sizes[part] for part in owned]), strict=True):
-            self._values[part].copy_(values)
-        for part, kept in zip(owned, state["updates"], strict=True):
-            self._updates[part].load_state_dict(kept)
+        for chunk, values in zip(
+            owned, state["shard"].split([self._partition.sizes[chunk] for chunk in owned]), strict=True
+        ):
+            self._values[chunk].copy_(values)
+        for chunk, optimizer_state in zip(owned, state["updates"], strict=True):
+            self._optimizers[chunk].load_state_dict(optimizer_state)
 
 
-def _push(part: int) -> int:
-    """The tag of a part's gradients."""
-    return _END + 1 + 2 * part
+def _push_tag(chunk: int) -> int:
+    """Return the message tag for a chunk's gradients."""
+    return _END + 1 + 2 * chunk
 
 
-def _pull(part: int) -> int:
-    """The tag of a part's new values."""
-    return _END + 2 + 2 * part
+def _pull_tag(chunk: int) -> int:
+    """Return the message tag for a chunk's new values."""
+    return _END + 2 + 2 * chunk
 
 
 def _control_group(ctx: Context) -> dist.ProcessGroup:
-    """For saying that the run ends: the server listens here beside the lanes that serve."""
+    """Create the group for shutdown messages, separate from the one used for serving."""
     group = ctx.group(range(ctx.world_size))
     assert group is not None, "every rank is in it"
     return group

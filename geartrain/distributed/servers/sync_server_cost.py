@@ -1,11 +1,11 @@
-"""What a step with parameter servers takes, part by part.
+"""Analytical cost model of a step with synchronous parameter servers.
 
-arrived_p = when the pushes of all workers are there; a link carries one part after another
-served_p  = max(arrived_p, served of the server's part before) + summing and updating
-step      = when the last part's new values are there, sent as they are served
+    arrived_p = time at which all pushes of chunk p have arrived; links carry chunks sequentially
+    served_p  = max(arrived_p, served time of the server's previous chunk) + sum and update time
+    step      = time at which the last new values arrive, each sent as soon as it is served
 
-With several racks a part has two more ways: sums go from the servers of the other racks to the part's owner, and new
-values come back. Then a step takes as long as its busiest link, at least.
+Several racks add two phases: rack sums go to the owner, and new values come back. The step then lasts at least as long
+as its busiest link is occupied.
 """
 
 from __future__ import annotations
@@ -15,46 +15,54 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import Flow
+from geartrain.distributed.cost_terms import TransferSpec
 from geartrain.distributed.exchange.sharded_optimizer import assign_tensors, shard_sizes
-from geartrain.distributed.servers.partition import Cut, Parts
+from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.memory import Gradients
+from geartrain.perf.memory import GradientStorage
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.workload.spec import Workload
 
-_MOST = 256
-"""Parts whose way is followed one by one; where there are more, times are those of as many larger ones (chosen)."""
+_MAX_MODELED_CHUNKS = 256
+"""Chosen limit on individually modeled chunks. More are approximated by this many larger ones."""
 
-_Way = Mapping[tuple[int, int], Sequence[Flow]]
-"""The messages of each part in each rack."""
+_ChunkFlows = Mapping[tuple[int, int], Sequence[TransferSpec]]
+"""Flows keyed by `(chunk, rack)`."""
 
 
-def cost(cut: Cut, workload: Workload, place: Placement, batch: int, model: ComputeModel, *, colocated: bool) -> Cost:
-    """The closed form of a step; the servers' ranks follow those of the workers."""
-    parts = cut([parameter.numel for parameter in workload.parameters], workload.element_size)
-    compute = cost_terms.slowest(workload, place, batch, model)
-    workers, element, servers = place.num_workers, workload.element_size, range(parts.num_servers)
-    sizes = [_numel(parts, parts.owned(server)) * element for server in servers]
-    memory = [_server_memory(parts, server, workload, workers) for server in servers]
-    end, serving, busy = _exchanged(parts, workload, place, compute, model)
-    exposed = end - compute.gradient - serving
+def sync_server_step_cost(
+    partition_fn: PartitionFn,
+    workload: Workload,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel,
+    *,
+    colocated: bool,
+) -> Cost:
+    """Estimate the step cost with synchronous servers, whose ranks follow the workers'."""
+    partition = partition_fn([parameter.numel for parameter in workload.parameters], workload.element_size)
+    compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+    workers, element_size, servers = placement.num_workers, workload.element_size, range(partition.num_servers)
+    sizes = [_numel(partition, partition.owned_chunks(server)) * element_size for server in servers]
+    memory = [_server_memory(partition, server, workload, workers) for server in servers]
+    end, server_time, comm_time = _exchange_times(partition, workload, placement, compute, compute_model)
+    exposed = end - compute.forward_backward - server_time
     notes = [f"largest shard {max(sizes)} of {sum(sizes)} bytes; the servers' updates are wait"]
-    if parts.overlap:
+    if partition.overlap:
         notes.append("overlapped pushes: an estimate, in which a link carries one part after another")
-    if parts.num_racks > 1:
+    if partition.num_racks > 1:
         notes.append("several racks: an estimate, in which sums and new values do not hold each other up")
     return Cost(
-        compute=compute.gradient,
+        compute=compute.forward_backward,
         exposed_communication=exposed,
-        wait=serving,
-        hidden_communication=max(0.0, busy - exposed),
+        wait=server_time,
+        hidden_communication=max(0.0, comm_time - exposed),
         sent=(
-            *[Traffic(nbytes=sum(sizes), messages=sum(map(bool, parts.sizes)))] * workers,
-            *(_sent_by(server, parts, workers, element) for server in servers),
+            *[Traffic(nbytes=sum(sizes), messages=sum(map(bool, partition.sizes)))] * workers,
+            *(_server_traffic(server, partition, workers, element_size) for server in servers),
         ),
-        memory=_memory(parts, workload, compute.samples, max(map(_total, memory)) if colocated else 0),
+        memory=_worker_memory(partition, workload, compute.samples, max(map(_total, memory)) if colocated else 0),
         services=tuple(memory),
         notes=tuple(notes),
     )
@@ -64,112 +72,133 @@ def _total(memory: Mapping[str, int]) -> int:
     return sum(memory.values())
 
 
-def _numel(parts: Parts, some: Sequence[int]) -> int:
-    return sum(parts.sizes[part] for part in some)
+def _numel(partition: ServerPartition, chunks: Sequence[int]) -> int:
+    return sum(partition.sizes[chunk] for chunk in chunks)
 
 
-def _sent_by(server: int, parts: Parts, num_workers: int, element: int) -> Traffic:
-    """New values to the workers of its rack and to the other racks; sums of others' parts to their owners."""
-    here = len(parts.workers(parts.rack_of(server), num_workers))
-    owned, relayed = parts.owned(server), parts.relayed(server)
-    copies, passed = here + parts.num_racks - 1, here + 1
+def _server_traffic(server: int, partition: ServerPartition, num_workers: int, element_size: int) -> Traffic:
+    """Return a server's traffic: new values to its workers and other racks, and relayed sums."""
+    rack_size = len(partition.workers(partition.rack_of(server), num_workers))
+    owned, relayed = partition.owned_chunks(server), partition.relayed_chunks(server)
+    owned_fanout, relayed_fanout = rack_size + partition.num_racks - 1, rack_size + 1
     return Traffic(
-        nbytes=(copies * _numel(parts, owned) + passed * _numel(parts, relayed)) * element,
-        messages=copies * len(owned) + passed * len(relayed),
+        nbytes=(owned_fanout * _numel(partition, owned) + relayed_fanout * _numel(partition, relayed)) * element_size,
+        messages=owned_fanout * len(owned) + relayed_fanout * len(relayed),
     )
 
 
-def _exchanged(
-    parts: Parts, workload: Workload, place: Placement, compute: cost_terms.Compute, model: ComputeModel
+def _exchange_times(
+    partition: ServerPartition,
+    workload: Workload,
+    placement: Placement,
+    compute: cost_terms.StepCompute,
+    compute_model: ComputeModel,
 ) -> tuple[float, float, float]:
-    """Three times in seconds.
+    """Estimate the timing of one push, update and pull round.
 
     Returns:
-        From the start of forward until the workers have all new values; of the server's work on the part that is served
-        last; of all messages when nothing else happens.
+        Seconds from the start of forward until the workers have all new values, seconds of server work on the last
+        chunk, and seconds of all transfers in isolation.
     """
-    workers, element, racks = place.num_workers, workload.element_size, range(parts.num_racks)
+    workers, element_size, racks = placement.num_workers, workload.element_size, range(partition.num_racks)
     numels = [parameter.numel for parameter in workload.parameters]
-    if len(parts.sizes) > max(_MOST, parts.num_servers):
-        of_each = max(1, _MOST // parts.num_servers)
-        parts = replace(parts, sizes=tuple(shard_sizes(numels, of_each * parts.num_servers, "even")))
-    ready = [compute.gradient] * len(parts.sizes)
-    if parts.overlap:
-        ready = cost_terms.ready_times(compute, workload, parts.reaching(numels))
+    if len(partition.sizes) > max(_MAX_MODELED_CHUNKS, partition.num_servers):
+        chunks_per_server = max(1, _MAX_MODELED_CHUNKS // partition.num_servers)
+        partition = replace(
+            partition, sizes=tuple(shard_sizes(numels, chunks_per_server * partition.num_servers, "even"))
+        )
+    ready = [compute.forward_backward] * len(partition.sizes)
+    if partition.overlap:
+        ready = cost_terms.grad_ready_times(compute, workload, partition.overlapping_tensors(numels))
     # Ranks: the owner of each part, and the server to which a rack pushes it.
-    owners = {part: workers + parts.owner(part) for part in parts.order}
-    entries = {(part, rack): workers + parts.entry(part, rack) for part in parts.order for rack in racks}
+    owners = {chunk: workers + partition.owner(chunk) for chunk in partition.order}
+    entries = {
+        (chunk, rack): workers + partition.rack_server(chunk, rack) for chunk in partition.order for rack in racks
+    }
     relays = {key: relay for key, relay in entries.items() if relay != owners[key[0]]}
-    members = [parts.workers(rack, workers) for rack in racks]
-    nbytes = [size * element for size in parts.sizes]
+    members = [partition.workers(rack, workers) for rack in racks]
+    nbytes = [size * element_size for size in partition.sizes]
 
     pushes = {key: [(worker, entry, nbytes[key[0]]) for worker in members[key[1]]] for key, entry in entries.items()}
     sums = {key: [(relay, owners[key[0]], nbytes[key[0]])] for key, relay in relays.items()}
-    values, pulls = _back(sums), _back(pushes)
+    values, pulls = _reverse_flows(sums), _reverse_flows(pushes)
 
-    there = _arrivals(place, {key: ready[key[0]] for key in pushes}, pushes)
-    free, moments = defaultdict[int, float](float), {}
+    arrival_times = _arrival_times(placement, {key: ready[key[0]] for key in pushes}, pushes)
+    free_at, send_times = defaultdict[int, float](float), {}
     for key, relay in relays.items():
         adds = len(members[key[1]]) - 1
-        adding = adds * cost_terms.reduce_time(place, relay, parts.sizes[key[0]], workload, model)
-        moments[key] = free[relay] = max(free[relay], there[key]) + adding
-    there |= _arrivals(place, moments, sums)
+        add_time = adds * cost_terms.reduce_time(placement, relay, partition.sizes[key[0]], workload, compute_model)
+        send_times[key] = free_at[relay] = max(free_at[relay], arrival_times[key]) + add_time
+    arrival_times |= _arrival_times(placement, send_times, sums)
 
-    free.clear()
-    served, serving = {}, {}
-    for part, owner in owners.items():
-        serving[part] = _serving(parts, part, workload, place, model)
-        served[part] = free[owner] = max(free[owner], *(there[part, rack] for rack in racks)) + serving[part]
-    moments = {key: served[key[0]] for key in entries}
-    moments |= _arrivals(place, {key: served[key[0]] for key in values}, values)
+    free_at.clear()
+    served, server_time = {}, {}
+    for chunk, owner in owners.items():
+        server_time[chunk] = _chunk_update_time(partition, chunk, workload, placement, compute_model)
+        served[chunk] = free_at[owner] = (
+            max(free_at[owner], *(arrival_times[chunk, rack] for rack in racks)) + server_time[chunk]
+        )
+    send_times = {key: served[key[0]] for key in entries}
+    send_times |= _arrival_times(placement, {key: served[key[0]] for key in values}, values)
 
-    end = max(_arrivals(place, moments, pulls).values())
-    ways = [[flow for flows in way.values() for flow in flows] for way in (pushes, sums, values, pulls)]
+    end = max(_arrival_times(placement, send_times, pulls).values())
+    phases = [[flow for flows in phase.values() for flow in flows] for phase in (pushes, sums, values, pulls)]
     if sums:
-        end = max(end, min(ready) + cost_terms.transfer_time(place, [flow for way in ways for flow in way]))
-    if parts.overlap:  # the new values move into the model when backward no longer needs the old ones
-        end = max(end, compute.gradient) + cost_terms.passes_time(place, 2, 1, workload, model)
-    last = max(served, key=lambda part: (served[part], part))
-    return end, serving[last], sum(cost_terms.transfer_time(place, way) for way in ways)
+        end = max(end, min(ready) + cost_terms.transfer_time(placement, [flow for phase in phases for flow in phase]))
+    if partition.overlap:  # the new values move into the model when backward no longer needs the old ones
+        end = max(end, compute.forward_backward) + cost_terms.memory_passes_time(
+            placement, 2, 1, workload, compute_model
+        )
+    last = max(served, key=lambda chunk: (served[chunk], chunk))
+    return end, server_time[last], sum(cost_terms.transfer_time(placement, phase) for phase in phases)
 
 
-def _back(way: _Way) -> _Way:
-    """The same messages in the other direction."""
-    return {key: [(target, source, nbytes) for source, target, nbytes in flows] for key, flows in way.items()}
+def _reverse_flows(phase: _ChunkFlows) -> _ChunkFlows:
+    """Return the flows with source and target swapped."""
+    return {key: [(target, source, nbytes) for source, target, nbytes in flows] for key, flows in phase.items()}
 
 
-def _arrivals(place: Placement, leaving: Mapping[tuple[int, int], float], way: _Way) -> dict[tuple[int, int], float]:
-    """When messages that leave at these moments have arrived; a link carries first what leaves first."""
-    keys = sorted(leaving, key=lambda key: leaving[key])
-    return dict(zip(keys, cost_terms.arrivals(place, [(leaving[key], way[key]) for key in keys]), strict=True))
+def _arrival_times(
+    placement: Placement, send_times: Mapping[tuple[int, int], float], phase: _ChunkFlows
+) -> dict[tuple[int, int], float]:
+    """Return the arrival times of flows sent at `send_times` over first-in, first-out links."""
+    keys = sorted(send_times, key=lambda key: send_times[key])
+    return dict(
+        zip(keys, cost_terms.arrival_times(placement, [(send_times[key], phase[key]) for key in keys]), strict=True)
+    )
 
 
-def _serving(parts: Parts, part: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
-    """Seconds in which a server sums a part of its workers and of the other racks, and updates it."""
-    server, numel = parts.owner(part), parts.sizes[part]
-    rank, tensors = place.num_workers + server, 1
-    if parts.split == "tensors":
-        tensors = len(assign_tensors(len(workload.parameters), parts.num_servers)[server])
-    adds = len(parts.workers(parts.rack_of(server), place.num_workers)) + parts.num_racks - 2
-    adding = adds * cost_terms.reduce_time(place, rank, numel, workload, model)
-    return adding + cost_terms.update_time(place, rank, numel, tensors, workload, model)
+def _chunk_update_time(
+    partition: ServerPartition, chunk: int, workload: Workload, placement: Placement, compute_model: ComputeModel
+) -> float:
+    """Return the seconds the owner takes to sum a chunk's gradients and update it."""
+    server, numel = partition.owner(chunk), partition.sizes[chunk]
+    rank, tensors = placement.num_workers + server, 1
+    if partition.mode == "tensors":
+        tensors = len(assign_tensors(len(workload.parameters), partition.num_servers)[server])
+    adds = len(partition.workers(partition.rack_of(server), placement.num_workers)) + partition.num_racks - 2
+    add_time = adds * cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
+    return add_time + cost_terms.update_time(placement, rank, numel, tensors, workload, compute_model)
 
 
-def _memory(parts: Parts, workload: Workload, samples: int, server: int) -> dict[str, int]:
-    """Of a worker, with a server of so many bytes on its device."""
-    gradients: Gradients = "kept" if parts.overlap else "moved"
+def _worker_memory(partition: ServerPartition, workload: Workload, samples: int, server: int) -> dict[str, int]:
+    """Return a worker's bytes by category, including `server` bytes for a colocated server."""
+    gradients: GradientStorage = "kept" if partition.overlap else "moved"
     memory = cost_terms.worker_memory(workload, samples, optimizer=0.0, gradients=gradients)
-    if parts.overlap:
+    if partition.overlap:
         memory["arriving"] = workload.gradient_bytes
     if server:
         memory["server"] = server
     return memory
 
 
-def _server_memory(parts: Parts, server: int, workload: Workload, num_workers: int) -> dict[str, int]:
-    """The values of all parts that pass through it, with the gradients of its workers, and sums of other racks."""
-    element, here = workload.element_size, len(parts.workers(parts.rack_of(server), num_workers))
-    owned, relayed = (_numel(parts, some) * element for some in (parts.owned(server), parts.relayed(server)))
-    gradients = here * (owned + relayed) + (parts.num_racks - 1) * owned
+def _server_memory(partition: ServerPartition, server: int, workload: Workload, num_workers: int) -> dict[str, int]:
+    """Return a server's bytes by category, covering both owned and relayed chunks."""
+    element_size, rack_size = workload.element_size, len(partition.workers(partition.rack_of(server), num_workers))
+    owned, relayed = (
+        _numel(partition, chunks) * element_size
+        for chunks in (partition.owned_chunks(server), partition.relayed_chunks(server))
+    )
+    gradients = rack_size * (owned + relayed) + (partition.num_racks - 1) * owned
     state = round(owned * workload.optimizer_state)
     return cost_terms.server_memory(workload, owned + relayed, gradients=gradients, state=state)

@@ -1,7 +1,7 @@
-"""`geartrain doctor`: can the machines of a launch train together, and if not, what is wrong?
+"""`geartrain doctor`: checks whether the machines of a launch can train together.
 
-machine      what each machine says of itself
-wires        who reaches whom, and how fast
-problems     what is wrong, in words
-examination  all of it, by all machines at once
+machine       collects each machine's configuration
+connectivity  tests reachability and bandwidth
+problems      turns the results into error descriptions
+diagnose      runs all checks on all machines
 """

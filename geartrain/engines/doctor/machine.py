@@ -1,4 +1,4 @@
-"""What a machine says of itself."""
+"""Collects a machine's network interfaces, software versions and devices."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from pathlib import Path
 import torch
 
 from geartrain import __version__
-from geartrain.engines.launch.hosts import Together, interface_to_others, interfaces
+from geartrain.engines.launch.hosts import LaunchTopology, find_peer_interface, ipv4_interfaces
 
-INTERFACE = "GLOO_SOCKET_IFNAME"
+INTERFACE_ENV_VAR = "GLOO_SOCKET_IFNAME"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Machine:
-    """A machine, as seen by the first process on it.
+class MachineInfo:
+    """The configuration of a machine, as seen by its first process.
 
     Attributes:
-        name: of the machine.
-        interfaces: name -> IPv4 address, of those that have one.
-        default: the interface that leads to the other machines; "" where there is no way.
-        asked: the interface that the environment names for gloo; "" for none.
-        rates: bits per second that interfaces say they have; unknown ones are left out.
-        ports: the first and the last port that the system hands out by itself.
-        versions: of what must be the same everywhere.
-        devices: names of the CUDA devices that it sees.
-        ahead: seconds by which its clock is ahead of that of the first machine.
+        name: Hostname.
+        interfaces: IPv4 address of each interface that has one.
+        default: The interface that routes to the other machines, or "" if there is none.
+        asked: The interface named in GLOO_SOCKET_IFNAME, or "".
+        rates: Reported speed of each interface in bits/s, where known.
+        ports: First and last ephemeral port.
+        versions: Versions of the software that must match on all machines.
+        devices: Names of the visible CUDA devices.
+        ahead: Seconds by which its clock is ahead of the first machine's.
     """
 
     name: str
@@ -43,48 +43,48 @@ class Machine:
     ahead: float = 0.0
 
     @property
-    def used(self) -> str:
+    def gloo_interface(self) -> str:
         """The interface on which gloo listens."""
         return self.asked if self.asked in self.interfaces else self.default
 
     @property
     def address(self) -> str:
-        """Of that interface."""
-        return self.interfaces.get(self.used, "127.0.0.1")
+        """The IPv4 address of the interface on which gloo listens."""
+        return self.interfaces.get(self.gloo_interface, "127.0.0.1")
 
 
-def this_machine(together: Together, asked: str) -> Machine:
-    """Of this process; `asked` is what the environment named for gloo before anything was set there."""
-    there = interfaces()
-    default = (interface_to_others(together) if together.num_machines > 1 else "lo") or ""
-    return Machine(
-        name=together.places[together.launched.rank].name,
-        interfaces=there,
+def inspect_machine(launch_info: LaunchTopology, requested: str) -> MachineInfo:
+    """Describe this machine. `requested` is the user's GLOO_SOCKET_IFNAME, before any default is set."""
+    addresses = ipv4_interfaces()
+    default = (find_peer_interface(launch_info) if launch_info.num_machines > 1 else "lo") or ""
+    return MachineInfo(
+        name=launch_info.host_infos[launch_info.env.rank].name,
+        interfaces=addresses,
         default=default,
-        asked=asked,
-        rates={name: rate for name in there if (rate := _rate(name))},
-        ports=_ports(),
+        asked=requested,
+        rates={name: speed for name in addresses if (speed := _link_speed(name))},
+        ports=_ephemeral_ports(),
         versions=_versions(),
         devices=tuple(torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())),
     )
 
 
 def _versions() -> dict[str, str]:
-    found = {"geartrain": __version__, "torch": torch.__version__, "Python": platform.python_version()}
+    versions = {"geartrain": __version__, "torch": torch.__version__, "Python": platform.python_version()}
     if torch.cuda.is_available():
-        found["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
-    return found
+        versions["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
+    return versions
 
 
-def _rate(interface: str) -> float:
-    """What the driver says; many virtual interfaces say nothing, or -1."""
+def _link_speed(interface: str) -> float:
+    """Return an interface's speed in bits/s, or 0 if unknown, as for many virtual interfaces."""
     try:
         return max(0.0, 1e6 * int(Path("/sys/class/net", interface, "speed").read_text()))
     except (OSError, ValueError):
         return 0.0
 
 
-def _ports() -> tuple[int, int]:
+def _ephemeral_ports() -> tuple[int, int]:
     try:
         first, last = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     except (OSError, ValueError):
@@ -92,6 +92,6 @@ def _ports() -> tuple[int, int]:
     return first, last
 
 
-def asked_interface() -> str:
-    """What the environment names for gloo; the first of several."""
-    return os.environ.get(INTERFACE, "").split(",")[0]
+def requested_interface() -> str:
+    """Return the first interface in GLOO_SOCKET_IFNAME, or ""."""
+    return os.environ.get(INTERFACE_ENV_VAR, "").split(",")[0]

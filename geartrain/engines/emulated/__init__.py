@@ -1,1 +1,1 @@
-"""Networks that are really there: namespaces joined by shaped links on one machine, and processes inside them."""
+"""The emulated engine: processes in network namespaces on one host, joined by shaped links."""

@@ -1,15 +1,15 @@
-"""The emulated accelerator: the numerics run on the host, the time that the device would take is slept.
+"""Emulates an accelerator by computing on the host and sleeping for the estimated device time.
 
-Every lane of a rank has an account, the moment at which its device will have done all that it was given:
+Each thread of a rank tracks the time at which its device will have finished all queued work:
 
-    due = max over segments of (begin + charges)      a segment begins where the lane went on after standing still
-    wait        before others are told of a result (an operation is posted, a wait or a step begins or ends, the clock
-                is asked): sleep until `due`
-    late        if the host took longer for the numerics than the device was charged, the device is late by that, and
-                nothing is slept; both are summed up and told
+    due = max over segments of (begin + charges)      a segment begins when the thread resumes after blocking
+    wait        sleep until `due` before a result becomes visible (an operation is posted, a wait or a step begins
+                or ends, or the clock is read)
+    lag         if the host computed for longer than the device was charged, the device lags by the difference and
+                there is no sleep; both totals are reported
 
-So what a program overlaps with communication on an accelerator it overlaps here: a bucket is sent when the device would
-have computed it. What a sleep overshoots is taken off the next one.
+Computation therefore overlaps with communication as on a real accelerator: a bucket is sent when the device would have
+computed it. Oversleeping is deducted from the next sleep.
 """
 
 from __future__ import annotations
@@ -25,124 +25,126 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from geartrain.common.torch_compat import DispatchMode, FakeTensor
-from geartrain.engines.simulated.compute import Pacer, Prices
+from geartrain.engines.simulated.compute import OpTimeCache, SpeedSampler
 from geartrain.perf.capture import accounting
-from geartrain.perf.capture.accounting import Works
-from geartrain.perf.capture.op_cost import FREE, OpCosts
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.capture.accounting import OpCostSequence
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.compute.compute import OpCost
 
-CHARGED, SLEPT, OVERSLEPT, LATE = "device_charged", "device_slept", "device_overslept", "device_late"
-"""Counts of a rank's log, in seconds; see `Accelerator`."""
+CHARGED_KEY, SLEPT_KEY, OVERSLEPT_KEY, LAG_KEY = "device_charged", "device_slept", "device_overslept", "device_late"
+"""Names of the counters, in seconds, that `EmulatedAccelerator` adds to a rank's log."""
 
 
-class _Account(threading.local):
+class _DeviceDeadline(threading.local):
     due: float = 0.0
     charged: float = 0.0
 
 
-class Accelerator:
-    """A device of one rank, shared by its lanes, each of which has it to itself (as in the simulator).
+class EmulatedAccelerator:
+    """The emulated device of one rank. As in the simulator, its threads do not contend for it.
 
     Args:
-        prices: of the device.
-        pacer: how fast it is.
-        counts: of the rank's log. Gets the seconds that were charged, that were slept, by which sleeping was late,
-            and by which computing was late since the host took longer than the device.
-        now: seconds since the run began, by which planned slowdowns begin and end.
+        op_times: Operator times on the device.
+        speed_sampler: Supplies the device's current slowdown.
+        counts: Counters of the rank's log. Receives the seconds charged, slept, overslept, and lost because the host
+            was slower than the device.
+        now: Returns the seconds since the run began, for injected slowdowns.
     """
 
-    def __init__(self, prices: Prices, pacer: Pacer, counts: dict[str, float], now: Callable[[], float]) -> None:
-        self._prices, self._pacer, self._counts, self._now = prices, pacer, counts, now
-        self._account, self._lock, self._costs = _Account(), threading.Lock(), OpCosts()
-        for name in (CHARGED, SLEPT, OVERSLEPT, LATE):
+    def __init__(
+        self, op_times: OpTimeCache, speed_sampler: SpeedSampler, counts: dict[str, float], now: Callable[[], float]
+    ) -> None:
+        self._op_times, self._speed_sampler, self._counts, self._now = op_times, speed_sampler, counts, now
+        self._deadline, self._lock, self._costs = _DeviceDeadline(), threading.Lock(), OpCostCache()
+        for name in (CHARGED_KEY, SLEPT_KEY, OVERSLEPT_KEY, LAG_KEY):
             counts[name] = 0.0
 
     @contextmanager
-    def lane(self) -> Iterator[None]:
-        """What the calling thread computes inside is charged."""
-        with _ChargeMode(self, self._costs):
+    def timed_thread(self) -> Iterator[None]:
+        """Charge the calling thread's operators to the device within this context."""
+        with _EmulatedTimingMode(self, self._costs):
             self._begin()
             try:
                 yield
             finally:
                 self.wait_for_device()
-                accounting.listen(None)
+                accounting.set_account(None)
 
     def enter_lane(self) -> None:
-        """As `lane`, until the thread ends."""
-        mode: Any = _ChargeMode(self, self._costs)
+        """Charge the calling thread's operators to the device until the thread ends."""
+        mode: Any = _EmulatedTimingMode(self, self._costs)
         mode.__enter__()
         self._begin()
 
     def _begin(self) -> None:
-        accounting.listen(self)
+        accounting.set_account(self)
         self.resume()
 
-    def charge(self, work: Work) -> None:
-        """See `Account`."""
-        self._add(self._prices.of(work))
+    def charge(self, op_cost: OpCost) -> None:
+        """Queue the estimated time of one operator on the device."""
+        self._add(self._op_times.op_seconds(op_cost))
 
-    def charge_all(self, works: Works) -> None:
-        """See `Account`."""
-        self._add(sum(self._prices.of_all(works)))
+    def charge_all(self, op_costs: OpCostSequence) -> None:
+        """Queue the estimated time of a sequence of operators on the device."""
+        self._add(sum(self._op_times.all_op_seconds(op_costs)))
 
     def _add(self, seconds: float) -> None:
-        if self._pacer.changes_at < math.inf and self._now() >= self._pacer.changes_at:
-            self._pacer.advance(self._now())
-        account, seconds = self._account, seconds * self._pacer.slowness
-        account.due += seconds
-        account.charged += seconds
+        if self._speed_sampler.next_change_time < math.inf and self._now() >= self._speed_sampler.next_change_time:
+            self._speed_sampler.advance(self._now())
+        deadline, seconds = self._deadline, seconds * self._speed_sampler.slowdown
+        deadline.due += seconds
+        deadline.charged += seconds
 
-    def spare(self, seconds: float) -> None:
-        """So much of the host's time was nobody's work."""
-        self._account.due += seconds
+    def exclude_host_time(self, seconds: float) -> None:
+        """Extend the deadline by host time that must not count as device time."""
+        self._deadline.due += seconds
 
     def wait_for_device(self) -> None:
-        """Sleep until the device has done what this lane gave it."""
-        account = self._account
-        charged, account.charged = account.charged, 0.0
-        left = account.due - time.monotonic()
-        if left > 0:
-            time.sleep(left)
-            self._count(charged, slept=left, overslept=time.monotonic() - account.due)
+        """Sleep until the device would have finished this thread's work."""
+        deadline = self._deadline
+        charged, deadline.charged = deadline.charged, 0.0
+        remaining = deadline.due - time.monotonic()
+        if remaining > 0:
+            time.sleep(remaining)
+            self._add_counters(charged, slept=remaining, overslept=time.monotonic() - deadline.due)
         else:
-            account.due -= left
-            self._count(charged, late=-left if charged else 0.0)
+            deadline.due -= remaining
+            self._add_counters(charged, lag=-remaining if charged else 0.0)
 
     def resume(self) -> None:
-        """This lane stood still until now, and its device with it."""
-        self._account.due, self._account.charged = time.monotonic(), 0.0
+        """Reset the device's deadline to now, after the thread has been blocked."""
+        self._deadline.due, self._deadline.charged = time.monotonic(), 0.0
 
     def new_step(self) -> None:
-        """Jitter is drawn anew."""
-        self._pacer.draw()
+        """Resample the compute jitter for a new step."""
+        self._speed_sampler.resample()
 
-    def _count(self, charged: float, slept: float = 0.0, overslept: float = 0.0, late: float = 0.0) -> None:
+    def _add_counters(self, charged: float, slept: float = 0.0, overslept: float = 0.0, lag: float = 0.0) -> None:
         with self._lock:
-            for name, value in ((CHARGED, charged), (SLEPT, slept), (OVERSLEPT, overslept), (LATE, late)):
+            for name, value in ((CHARGED_KEY, charged), (SLEPT_KEY, slept), (OVERSLEPT_KEY, overslept), (LAG_KEY, lag)):
                 self._counts[name] += value
 
 
-class _ChargeMode(DispatchMode):
-    """Charges every operation of a thread."""
+class _EmulatedTimingMode(DispatchMode):
+    """Dispatch mode that charges every operator of a thread to the emulated device."""
 
-    def __init__(self, accelerator: Accelerator, costs: OpCosts) -> None:
+    def __init__(self, accelerator: EmulatedAccelerator, costs: OpCostCache) -> None:
         super().__init__()
         self._accelerator, self._cost = accelerator, costs
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        fake = False
-        for kind in types:
-            if issubclass(kind, FakeTensor):
-                fake = True
-            elif kind is not Tensor and kind is not Parameter:
+        is_fake = False
+        for tensor_type in types:
+            if issubclass(tensor_type, FakeTensor):
+                is_fake = True
+            elif tensor_type is not Tensor and tensor_type is not Parameter:
                 return NotImplemented
-        begun = time.monotonic()
+        start_time = time.monotonic()
         result = func(*args, **kwargs) if kwargs else func(*args)
-        if accounting.paused():
-            self._accelerator.spare(time.monotonic() - begun)
+        if accounting.is_charging_paused():
+            self._accelerator.exclude_host_time(time.monotonic() - start_time)
             return result
         work = self._cost(func, args, kwargs, result)
-        if work is not FREE and not fake:
+        if work is not ZERO_COST and not is_fake:
             self._accelerator.charge(work)
         return result

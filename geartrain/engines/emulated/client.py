@@ -1,4 +1,4 @@
-"""The other end of a station: starts it, asks it for networks, runs processes in them, and ends it."""
+"""Client that starts the network supervisor, requests networks and runs processes in them."""
 
 from __future__ import annotations
 
@@ -17,113 +17,125 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
-from geartrain.engines.emulated.messages import Child, Ended, Load, Prepare, Refused, Run, Stop
-from geartrain.engines.emulated.namespaces import Right
+from geartrain.engines.emulated.messages import (
+    BuildNetworkRequest,
+    ChildrenResult,
+    ChildSpec,
+    ErrorReply,
+    PreloadRequest,
+    RunChildrenRequest,
+    StopChildrenRequest,
+)
+from geartrain.engines.emulated.namespaces import Privilege
 from geartrain.engines.emulated.network import NetworkInfo
-from geartrain.engines.emulated.plan import Plan
-from geartrain.engines.launch.cleanup import MARK, remove_stale
-from geartrain.perf.cluster.fault_schedule import Timetable
+from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.engines.launch.cleanup import RUN_ID_ENV, remove_stale
+from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
-_ONE_THREAD = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
-_GRACE = 10.0  # seconds that a station gets to end; chosen
+_THREAD_COUNT_VARS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+_EXIT_TIMEOUT = 10.0  # seconds to wait for the supervisor to exit (heuristic)
 
 
 @dataclass(frozen=True)
-class Network:
-    """A network that stands.
+class NetworkHandle:
+    """Handle to an emulated network that has been built.
 
     Attributes:
-        info: what it came to.
+        info: Its addresses and measured properties.
     """
 
-    plan: Plan
+    plan: NetworkPlan
     info: NetworkInfo
 
 
-class Station:
-    """A station of this process. What stale runs have left is removed first.
+class SupervisorClient:
+    """Starts and controls a supervisor process, after removing the leftovers of stale runs.
 
     Args:
-        modules: what ranks need; loaded once, by and by with the first request.
+        modules: Modules that ranks need, preloaded once with the first request.
 
     Attributes:
-        run: id of everything that the station makes.
-        right: whether it works as root or in a user namespace.
+        run_id: ID that tags everything the supervisor creates.
+        privilege: Whether it runs as root or in a user namespace.
     """
 
     def __init__(self, modules: Sequence[str] = ()) -> None:
         remove_stale()
-        self.run = secrets.token_hex(4)
-        here, there = socket.socketpair()
-        with there:
-            # A process started afresh: this one may have threads, and what has threads enters no user namespace.
+        self.run_id = secrets.token_hex(4)
+        client_end, supervisor_end = socket.socketpair()
+        with supervisor_end:
+            # Start a new interpreter: this process may have threads, and then cannot enter a user namespace.
             self._process = subprocess.Popen(
                 [
                     sys.executable,
                     "-m",
                     "geartrain.engines.emulated.supervisor",
-                    str(there.fileno()),
+                    str(supervisor_end.fileno()),
                     str(os.getpid()),
-                    self.run,
+                    self.run_id,
                 ],
-                pass_fds=[there.fileno()],
+                pass_fds=[supervisor_end.fileno()],
                 stdin=subprocess.DEVNULL,
                 env=self._environ(),
                 start_new_session=True,  # Ctrl-C in a terminal is for us to handle
             )
-        self._control = Connection(here.detach())
+        self._control = Connection(client_end.detach())
         try:
-            self.right: Right = self._answer()
-            self._ask(Load(tuple(modules)))
+            self.privilege: Privilege = self._receive_reply()
+            self._request(PreloadRequest(tuple(modules)))
         except BaseException:
             self.close()
             raise
 
     def _environ(self) -> dict[str, str]:
-        home = str(Path(__file__).parents[3])
-        paths = [home, *filter(None, [os.environ.get("PYTHONPATH")])]
-        threads = {name: os.environ.get(name, "1") for name in _ONE_THREAD}
-        return {**os.environ, **threads, MARK: self.run, "PYTHONPATH": os.pathsep.join(paths)}
+        package_root = str(Path(__file__).parents[3])
+        paths = [package_root, *filter(None, [os.environ.get("PYTHONPATH")])]
+        threads = {name: os.environ.get(name, "1") for name in _THREAD_COUNT_VARS}
+        return {**os.environ, **threads, RUN_ID_ENV: self.run_id, "PYTHONPATH": os.pathsep.join(paths)}
 
-    def network(self, plan: Plan) -> Network:
-        """Build a network, or take the one that stands; ConfigurationError where it cannot be built."""
-        return Network(plan, self._ask(Prepare(plan)))
+    def get_network(self, plan: NetworkPlan) -> NetworkHandle:
+        """Build a network or reuse an identical one. Raises `ConfigurationError` if it cannot be built."""
+        return NetworkHandle(plan, self._request(BuildNetworkRequest(plan)))
 
     def run_children(
         self,
-        network: Network,
-        children: Sequence[Child],
+        network: NetworkHandle,
+        children: Sequence[ChildSpec],
         descriptors: Sequence[int],
         grace: float,
-        timetable: Timetable | None = None,
-    ) -> tuple[Ended, str | None]:
-        """Fork processes and wait for their ends; a signal that comes meanwhile ends them, and its name is told."""
-        with self._whole():
-            self._control.send(Run(network.plan, tuple(children), spawn_setting(), len(descriptors), grace, timetable))
+        fault_schedule: FaultSchedule | None = None,
+    ) -> tuple[ChildrenResult, str | None]:
+        """Fork processes and wait for them. Return the result and the name of any interrupting signal."""
+        with self._close_if_interrupted():
+            self._control.send(
+                RunChildrenRequest(
+                    network.plan, tuple(children), spawn_preparation_data(), len(descriptors), grace, fault_schedule
+                )
+            )
             with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
                 socket.send_fds(channel, [b"d"], list(descriptors))
             return self._wait()
 
-    def _wait(self) -> tuple[Ended, str | None]:
+    def _wait(self) -> tuple[ChildrenResult, str | None]:
         interrupted: str | None = None
         while True:
             try:
-                ended: Ended = self._answer()
-                return ended, interrupted
+                result: ChildrenResult = self._receive_reply()
+                return result, interrupted
             except (KeyboardInterrupt, SignalReceived) as error:
                 if interrupted is not None:
                     raise
                 interrupted = error.name if isinstance(error, SignalReceived) else "SIGINT"
-                self._control.send(Stop())
+                self._control.send(StopChildrenRequest())
 
-    def _ask(self, request: object) -> Any:
-        with self._whole():
+    def _request(self, request: object) -> Any:
+        with self._close_if_interrupted():
             self._control.send(request)
-            return self._answer()
+            return self._receive_reply()
 
     @contextmanager
-    def _whole(self) -> Iterator[None]:
-        """What is said inside is said whole and answered; otherwise the station is of no more use, and is ended."""
+    def _close_if_interrupted(self) -> Iterator[None]:
+        """Close the supervisor if a request is interrupted, since the connection is then out of sync."""
         try:
             yield
         except GeartrainError:
@@ -132,27 +144,27 @@ class Station:
             self.close()
             raise
 
-    def _answer(self) -> Any:
+    def _receive_reply(self) -> Any:
         try:
-            answer = self._control.recv()
+            reply = self._control.recv()
         except (EOFError, OSError) as error:
             self.close()
             raise ConfigurationError("the process that holds the emulated network has ended; start again") from error
-        if isinstance(answer, Refused):
-            raise answer.error
-        return answer
+        if isinstance(reply, ErrorReply):
+            raise reply.error
+        return reply
 
     @property
-    def open(self) -> bool:
-        """Whether it can be used."""
+    def is_open(self) -> bool:
+        """Whether the supervisor is running and connected."""
         return not self._control.closed and self._process.poll() is None
 
     def close(self) -> None:
-        """End it, and with it all networks and processes that it made."""
+        """Stop the supervisor, along with all networks and processes that it created."""
         if not self._control.closed:
             self._control.close()
         try:
-            self._process.wait(_GRACE)
+            self._process.wait(_EXIT_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
@@ -160,17 +172,17 @@ class Station:
             remove_stale()
 
 
-def spawn_setting() -> dict[str, Any]:
-    """What `multiprocessing.spawn.prepare` needs, so that what this process pickles can be read in another."""
-    setting: dict[str, Any] = spawn.get_preparation_data(process.current_process().name)
-    return {name: bytes(value) if name == "authkey" else value for name, value in setting.items()}
+def spawn_preparation_data() -> dict[str, Any]:
+    """Return the data that `multiprocessing.spawn.prepare` needs to unpickle this process's objects."""
+    data: dict[str, Any] = spawn.get_preparation_data(process.current_process().name)
+    return {name: bytes(value) if name == "authkey" else value for name, value in data.items()}
 
 
 class SignalReceived(BaseException):
-    """A signal that ends a program has come.
+    """Raised when the process receives a termination signal.
 
     Args:
-        name: like "SIGTERM".
+        name: Name of the signal, e.g. "SIGTERM".
     """
 
     def __init__(self, name: str) -> None:
@@ -178,21 +190,21 @@ class SignalReceived(BaseException):
         self.name = name
 
 
-_stations: dict[tuple[int, tuple[str, ...]], Station] = {}
+_supervisors: dict[tuple[int, tuple[str, ...]], SupervisorClient] = {}
 
 
-def station(modules: Sequence[str] = ()) -> Station:
-    """The station of this process, started when it is first asked for; it ends with the process, or by `close_all`."""
+def get_supervisor(modules: Sequence[str] = ()) -> SupervisorClient:
+    """Return this process's supervisor, starting it if needed. It stops at exit or in `close_all`."""
     key = (os.getpid(), tuple(modules))
-    if key not in _stations or not _stations[key].open:
-        _stations[key] = Station(modules)
-    return _stations[key]
+    if key not in _supervisors or not _supervisors[key].is_open:
+        _supervisors[key] = SupervisorClient(modules)
+    return _supervisors[key]
 
 
 def close_all() -> None:
-    """End this process's stations: networks and processes are gone afterwards."""
-    for key in [key for key in _stations if key[0] == os.getpid()]:
-        _stations.pop(key).close()
+    """Stop this process's supervisors, removing their networks and processes."""
+    for key in [key for key in _supervisors if key[0] == os.getpid()]:
+        _supervisors.pop(key).close()
 
 
 atexit.register(close_all)

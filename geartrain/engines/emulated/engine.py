@@ -1,9 +1,8 @@
-"""`EmulatedEngine`: ranks are processes, each in the network namespace of its node, joined by wires of named rates.
+"""Runs ranks as processes in per-node network namespaces, joined by bandwidth-limited links.
 
-Ranks are forked by the process that holds the networks (`geartrain.engines.emulated.supervisor`), which has loaded PyTorch and
-started no thread, or started by a torchrun in each namespace. They meet in a store on the first worker's node, over the
-emulated wires.
-Logs, errors and standstill are those of the real engine; times are those of this host's clock.
+Ranks are either forked by the supervisor, which owns the networks and has loaded PyTorch without starting threads, or
+started by one torchrun per namespace. They rendezvous over the emulated links, through a store on the first worker's
+node. Logging, errors and deadlock detection are the same as in the real engine. Times are wall-clock times.
 """
 
 from __future__ import annotations
@@ -18,40 +17,41 @@ from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.base import Engine, check_events
 from geartrain.engines.emulated import client, shaping
-from geartrain.engines.emulated.accelerator import CHARGED, LATE, OVERSLEPT, SLEPT
-from geartrain.engines.emulated.messages import Ended
-from geartrain.engines.emulated.plan import Edge, Plan, make_plan
-from geartrain.engines.emulated.rank import EmulatedProgram, Seat
-from geartrain.engines.emulated.spawn import Start, check_start, make_children, outputs
-from geartrain.engines.launch.attempts import Attempts
-from geartrain.engines.launch.local import FORK_SERVER, GRACE, PATIENCE, PRELOAD, TRAINING, launch
-from geartrain.engines.launch.outcome import Outcome
-from geartrain.engines.launch.rank_process import Job, Program
-from geartrain.engines.launch.signals import signals_raised
+from geartrain.engines.emulated.accelerator import CHARGED_KEY, LAG_KEY, OVERSLEPT_KEY, SLEPT_KEY
+from geartrain.engines.emulated.messages import ChildrenResult
+from geartrain.engines.emulated.network_plan import EmulatedLink, NetworkPlan, make_network_plan
+from geartrain.engines.emulated.rank import EmulatedProgram, EmulatedRankConfig
+from geartrain.engines.emulated.spawn import StartMethod, check_start_method, make_children, output_descriptors
+from geartrain.engines.launch.attempts import RestartTracker
+from geartrain.engines.launch.local import DEFAULT_TIMEOUT, FORK_SERVER, GRACE_PERIOD, PRELOAD, TRAINING_MODULES, launch
+from geartrain.engines.launch.outcome import LaunchOutcome
+from geartrain.engines.launch.rank_process import LaunchProgram, RankJob
+from geartrain.engines.launch.signals import raise_on_signals
 from geartrain.engines.real.engine import FunctionProgram, ScriptProgram
-from geartrain.perf.cluster.fault_schedule import Timetable, incidents
-from geartrain.perf.cluster.placement import Placement, ServicePlace
+from geartrain.perf.cluster.fault_schedule import FaultSchedule, list_incidents
+from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.cluster.topology import SWITCH
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.compute.hosts import host_share
+from geartrain.perf.compute.offload import host_share
 from geartrain.perf.trace.log import RunRecord
 from geartrain.training.core.context import Context
 
-_MODULES = (*PRELOAD, "geartrain.engines.emulated.rank", *TRAINING, FORK_SERVER)
+_PRELOADED_MODULES = (*PRELOAD, "geartrain.engines.emulated.rank", *TRAINING_MODULES, FORK_SERVER)
 
 
 class EmulatedEngine(Engine):
     """Runs ranks as processes on an emulated network of this host.
 
     Args:
-        compute: prices what devices compute; that time is slept. None: computing takes the time that the host takes.
-        patience: seconds after which a run in which no rank goes on is ended with a DeadlockError.
-        start: "fork" or "torchrun", see `geartrain.engines.emulated.spawn`.
+        compute: Estimates device time, which ranks then sleep. With None, computation takes as long as it does on the
+            host.
+        timeout: Seconds without progress on any rank after which `DeadlockError` is raised.
+        start: "fork" or "torchrun"; see `geartrain.engines.emulated.spawn`.
 
-    Rates, delays, packets and the places of services are as the cluster says, or a ConfigurationError says what cannot
-    be honoured. What the run was made of stands in `RunRecord.emulation`. Networks stay between runs, for clusters that
-    are the same; `close` takes all of them away, and so does the end of this process.
+    Bandwidths, delays, packet sizes and service placement follow the cluster. Anything that cannot be emulated raises
+    `ConfigurationError`. `RunRecord.emulation` describes the setup. Networks are reused for runs on identical clusters,
+    and removed by `close` or at process exit.
 
     Example:
         record = EmulatedEngine().run(main, load_cluster("ethernet-1g"), workers=4)
@@ -60,8 +60,10 @@ class EmulatedEngine(Engine):
     name: ClassVar[str] = "emulated"
     capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "real_network"})
 
-    def __init__(self, compute: ComputeModel | None = None, patience: float = PATIENCE, start: Start = "fork") -> None:
-        self.compute, self.patience, self.start = compute, patience, start
+    def __init__(
+        self, compute: ComputeModel | None = None, timeout: float = DEFAULT_TIMEOUT, start: StartMethod = "fork"
+    ) -> None:
+        self.compute, self.timeout, self.start = compute, timeout, start
 
     def run(
         self,
@@ -69,7 +71,7 @@ class EmulatedEngine(Engine):
         cluster: Cluster,
         *,
         workers: int,
-        services: Sequence[ServicePlace] = (),
+        services: Sequence[ServicePlacement] = (),
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
@@ -81,10 +83,10 @@ class EmulatedEngine(Engine):
             )
         placement = Placement(cluster, workers, services)
         program = FunctionProgram(main, workers, seed, (None,) * placement.num_ranks, placement.nodes)
-        return _run(program, placement, self.compute, seed, self.patience, self.start)
+        return _run(program, placement, self.compute, seed, self.timeout, self.start)
 
     def close(self) -> None:
-        """Take away all networks that this process has made."""
+        """Remove all networks that this process has created."""
         client.close_all()
 
 
@@ -95,8 +97,8 @@ def emulate_script(
     cluster: Cluster,
     ranks: int,
     compute: ComputeModel | None = None,
-    patience: float = PATIENCE,
-    start: Start = "fork",
+    timeout: float = DEFAULT_TIMEOUT,
+    start: StartMethod = "fork",
 ) -> RunRecord:
     """Run a script written for torchrun on `ranks` processes of an emulated cluster; see `launch_script`.
 
@@ -104,133 +106,145 @@ def emulate_script(
     """
     main = MainModule(str(script), tuple(args))
     main.check()
-    return _run(ScriptProgram(main), Placement(cluster, ranks), compute, 0, patience, start, prefix_output=ranks > 1)
+    return _run(ScriptProgram(main), Placement(cluster, ranks), compute, 0, timeout, start, prefix_output=ranks > 1)
 
 
 def _run(
-    program: Program,
+    program: LaunchProgram,
     placement: Placement,
     compute: ComputeModel | None,
     seed: int,
-    patience: float,
-    how: Start,
+    timeout: float,
+    start_method: StartMethod,
     prefix_output: bool = False,
 ) -> RunRecord:
     check_events(placement.cluster, EmulatedEngine.name)
-    _check_paces(placement, compute)
-    timetable = Timetable(placement.cluster, placement.num_nodes, seed)
-    check_start(placement, how)
-    plan = make_plan(placement)
-    station = client.station(_MODULES)
-    network = station.network(plan)
-    seats = tuple(_seats(placement, network, compute))
+    _check_speed_overrides(placement, compute)
+    fault_schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
+    check_start_method(placement, start_method)
+    plan = make_network_plan(placement)
+    supervisor = client.get_supervisor(_PRELOADED_MODULES)
+    network = supervisor.get_network(plan)
+    rank_configs = tuple(_rank_configs(placement, network, compute))
     roles = [placement.role(rank) for rank in range(placement.num_ranks)]
 
-    def start(job: Job, prefix: bool, outcome: Outcome, attempts: Attempts) -> None:
-        _run_processes(station, network, placement, job, prefix, how, outcome, timetable)
+    def start(job: RankJob, prefix: bool, outcome: LaunchOutcome, attempts: RestartTracker) -> None:
+        _run_processes(supervisor, network, placement, job, prefix, start_method, outcome, fault_schedule)
 
-    emulated = EmulatedProgram(program, seats, station.run, compute, seed, timetable)
+    emulated = EmulatedProgram(program, rank_configs, supervisor.run_id, compute, seed, fault_schedule)
     try:
         record = launch(
-            emulated, roles, prefix_output=prefix_output, patience=patience, engine=EmulatedEngine.name, start=start
+            emulated, roles, prefix_output=prefix_output, timeout=timeout, engine=EmulatedEngine.name, start=start
         )
     except RunError as error:
         if isinstance(error.record, RunRecord):
-            _complete(error.record, compute, timetable, placement)
+            _finalize_record(error.record, compute, fault_schedule, placement)
         raise
-    return _complete(record, compute, timetable, placement)
+    return _finalize_record(record, compute, fault_schedule, placement)
 
 
-def _check_paces(placement: Placement, compute: ComputeModel | None) -> None:
+def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -> None:
     cluster = placement.cluster
     slowed = any(event.action.kind == "slows" for event in cluster.events)
     if (cluster.overrides.nodes or slowed) and compute is None:
-        where = "overrides.nodes" if cluster.overrides.nodes else "events"
+        field_name = "overrides.nodes" if cluster.overrides.nodes else "events"
         raise ConfigurationError(
-            f"cluster {cluster.name!r} says how fast its devices compute ({where}), but computing is left to this "
-            f"host, which cannot be slowed down so; give a compute model (--compute roofline), or leave the {where} out"
+            f"cluster {cluster.name!r} says how fast its devices compute ({field_name}), but computing is left to this "
+            f"host, which cannot be slowed down so; give a compute model (--compute roofline), or leave the {field_name} out"
         )
 
 
-def _seats(placement: Placement, network: client.Network, compute: ComputeModel | None) -> Iterator[Seat]:
+def _rank_configs(
+    placement: Placement, network: client.NetworkHandle, compute: ComputeModel | None
+) -> Iterator[EmulatedRankConfig]:
     seen: set[int] = set()
-    for rank, host in enumerate(network.plan.places):
+    for rank, host in enumerate(network.plan.host_by_rank):
         emulated = compute is not None and placement.node(rank) != SWITCH
         device = placement.device(rank) if emulated else None
         share = host_share(placement, rank) if emulated else None
-        first, pace, node = host not in seen, placement.pace(rank), placement.node(rank)
-        yield Seat(network.info.interfaces[host], first, device, pace, node, share)
+        first, pace, node = host not in seen, placement.device_speed(rank), placement.node(rank)
+        yield EmulatedRankConfig(network.info.interfaces[host], first, device, pace, node, share)
         seen.add(host)
 
 
 def _run_processes(
-    station: client.Station,
-    network: client.Network,
+    supervisor: client.SupervisorClient,
+    network: client.NetworkHandle,
     placement: Placement,
-    job: Job,
+    job: RankJob,
     prefix_output: bool,
-    how: Start,
-    outcome: Outcome,
-    timetable: Timetable,
+    start_method: StartMethod,
+    outcome: LaunchOutcome,
+    fault_schedule: FaultSchedule,
 ) -> None:
     sys.stdout.flush()
     sys.stderr.flush()
     with ExitStack() as stack:
-        descriptors = stack.enter_context(outputs(len(job.roles), prefix_output))
-        stack.enter_context(signals_raised(client.SignalReceived))
-        # Processes that only help come last, so that indices of the others are ranks.
-        children = sorted(make_children(network, placement, job, prefix_output, how), key=lambda child: child.helps)
-        ended, outcome.interrupted = station.run_children(network, children, descriptors, GRACE, timetable)
-    outcome.failed = dict(ended.failed)
-    outcome.link_bytes = {link: float(nbytes) for link, (nbytes, _) in ended.carried.items() if nbytes}
-    outcome.emulation = _told(network, station.right, ended)
+        descriptors = stack.enter_context(output_descriptors(len(job.roles), prefix_output))
+        stack.enter_context(raise_on_signals(client.SignalReceived))
+        # Auxiliary processes go last, so that the indices of the others equal their ranks.
+        children = sorted(
+            make_children(network, placement, job, prefix_output, start_method), key=lambda child: child.auxiliary
+        )
+        result, outcome.interrupted = supervisor.run_children(
+            network, children, descriptors, GRACE_PERIOD, fault_schedule
+        )
+    outcome.failed = dict(result.failed)
+    outcome.link_bytes = {link: float(nbytes) for link, (nbytes, _) in result.link_traffic.items() if nbytes}
+    outcome.emulation = _emulation_report(network, supervisor.privilege, result)
 
 
-def _told(network: client.Network, right: str, ended: Ended) -> dict[str, Any]:
-    """What the network was, and what it did."""
+def _emulation_report(network: client.NetworkHandle, privilege: str, result: ChildrenResult) -> dict[str, Any]:
+    """Return the network's configuration and measured traffic for `RunRecord.emulation`."""
     plan, info = network.plan, network.info
     return {
-        "network_by": right,
+        "network_by": privilege,
         "congestion_control": info.congestion,
-        "seconds": ended.seconds,
-        "host_busy": ended.host_busy,
-        "links": {link: {**rates, **_counted(rates, link, ended)} for link, rates in _links(plan)},
+        "seconds": result.seconds,
+        "host_busy": result.host_busy,
+        "links": {link: {**rates, **_link_traffic(rates, link, result)} for link, rates in _shaped_links(plan)},
         "delay": {
-            "by": info.delay_by,
+            "by": info.delay_method,
             "pings": [
-                {"from": a, "to": b, "asked": asked, "least": got.least, "median": got.median, "exchanges": got.num}
-                for a, b, asked, got in info.pings
+                {
+                    "from": a,
+                    "to": b,
+                    "asked": requested,
+                    "least": ping.minimum,
+                    "median": ping.median,
+                    "exchanges": ping.num_samples,
+                }
+                for a, b, requested, ping in info.pings
             ],
-            "relay": ended.relay,
+            "relay": result.relay,
         },
     }
 
 
-def _links(plan: Plan) -> Iterator[tuple[str, dict[str, float]]]:
+def _shaped_links(plan: NetworkPlan) -> Iterator[tuple[str, dict[str, float]]]:
     for edge in plan.edges:
-        for way in (*edge.up, *edge.down):
-            if way.link:
-                yield way.link, _shaped(way.rate, edge)
+        for path in (*edge.up, *edge.down):
+            if path.link:
+                yield path.link, _shaping_params(path.bandwidth, edge)
 
 
-def _shaped(rate: float, edge: Edge) -> dict[str, float]:
-    return {"shaped_rate": rate, "burst": shaping.burst(rate, edge.mtu), "mtu": edge.mtu}
+def _shaping_params(rate: float, edge: EmulatedLink) -> dict[str, float]:
+    return {"shaped_rate": rate, "burst": shaping.burst_bytes(rate, edge.mtu), "mtu": edge.mtu}
 
 
-def _counted(rates: dict[str, float], link: str, ended: Ended) -> dict[str, float]:
-    nbytes, packets = ended.carried[link]
-    use = nbytes / (rates["shaped_rate"] * ended.seconds) if ended.seconds > 0 else 0.0
-    return {"bytes": nbytes, "packets": packets, "utilisation": use}
+def _link_traffic(rates: dict[str, float], link: str, result: ChildrenResult) -> dict[str, float]:
+    nbytes, packets = result.link_traffic[link]
+    utilization = nbytes / (rates["shaped_rate"] * result.seconds) if result.seconds > 0 else 0.0
+    return {"bytes": nbytes, "packets": packets, "utilisation": utilization}
 
 
-def _complete(record: RunRecord, compute: ComputeModel | None, timetable: Timetable, placement: Placement) -> RunRecord:
-    """Which planned events came; what devices were charged, what of it was slept, and by how much both were late.
-
-    The latter are seconds over all ranks.
-    """
-    record.incidents = incidents(timetable, placement, max((log.end for log in record.logs), default=0.0))
+def _finalize_record(
+    record: RunRecord, compute: ComputeModel | None, fault_schedule: FaultSchedule, placement: Placement
+) -> RunRecord:
+    """Add the injected faults and the emulated device times (seconds over all ranks) to `record`."""
+    record.incidents = list_incidents(fault_schedule, placement, max((log.end for log in record.logs), default=0.0))
     if compute is not None:
-        names = {CHARGED: "charged", SLEPT: "slept", OVERSLEPT: "sleeping_late", LATE: "computing_late"}
-        sums = {told: sum(log.counts.get(name, 0.0) for log in record.logs) for name, told in names.items()}
+        names = {CHARGED_KEY: "charged", SLEPT_KEY: "slept", OVERSLEPT_KEY: "sleeping_late", LAG_KEY: "computing_late"}
+        sums = {report_key: sum(log.counts.get(name, 0.0) for log in record.logs) for name, report_key in names.items()}
         record.emulation["compute"] = {"model": str(compute), **sums, "notes": list(compute.report())}
     return record

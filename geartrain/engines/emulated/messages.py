@@ -1,4 +1,4 @@
-"""What a station and whoever started it say to each other. Plain values, pickled."""
+"""Pickled messages between the network supervisor and its client."""
 
 from __future__ import annotations
 
@@ -6,87 +6,89 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from geartrain.engines.emulated.plan import Plan
-from geartrain.perf.cluster.fault_schedule import Timetable
+from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
 
 @dataclass(frozen=True)
-class Child:
-    """A process to fork.
+class ChildSpec:
+    """Describes a process for the supervisor to fork.
 
     Attributes:
-        host: of the plan, where it lives.
-        environ: added to its environment.
-        call: a pickled function without arguments, `functools.partial` or the like.
-        output: which of the descriptors sent along is its standard output, and which its standard error.
-        helps: it is ended when the others have, instead of being waited for.
+        host: Index of its host in the network plan.
+        environ: Additional environment variables.
+        call: A pickled callable that takes no arguments.
+        output: Indices of its stdout and stderr among the descriptors sent with the request.
+        auxiliary: Whether it is terminated when the others exit, instead of being waited for.
     """
 
     host: int
     environ: Mapping[str, str]
     call: bytes = field(repr=False)
     output: tuple[int, int] = (0, 1)
-    helps: bool = False
+    auxiliary: bool = False
 
 
 @dataclass(frozen=True)
-class Load:
-    """Load modules, so that forked processes have them."""
+class PreloadRequest:
+    """Request to import modules, so that forked processes inherit them."""
 
     modules: tuple[str, ...]
 
 
 @dataclass(frozen=True)
-class Prepare:
-    """Build a network, or find one that was built from an equal plan. Answered by a `NetworkInfo`."""
+class BuildNetworkRequest:
+    """Request to build a network, or to reuse one with an equal plan. The reply is a `NetworkInfo`."""
 
-    plan: Plan
+    plan: NetworkPlan
 
 
 @dataclass(frozen=True)
-class Run:
-    """Fork processes into the network of a plan; two descriptors or more come after it. Answered by `Ended`.
+class RunChildrenRequest:
+    """Request to fork processes in a network. The reply is a `ChildrenResult`.
+
+    At least two file descriptors follow the request.
 
     Attributes:
-        setting: of the parent, for `multiprocessing.spawn.prepare`: what its modules are and where.
-        grace: seconds that the others get to end by themselves after one has failed, before they are killed.
-        timetable: of what is planned for links.
+        preparation_data: The client's modules and paths, for `multiprocessing.spawn.prepare`.
+        grace: Seconds that the other processes get to exit after one fails, before they are killed.
+        fault_schedule: The link faults to inject.
     """
 
-    plan: Plan
-    children: tuple[Child, ...]
-    setting: Mapping[str, Any] = field(repr=False)
+    plan: NetworkPlan
+    children: tuple[ChildSpec, ...]
+    preparation_data: Mapping[str, Any] = field(repr=False)
     num_descriptors: int = 2
     grace: float = 5.0
-    timetable: Timetable | None = None
+    fault_schedule: FaultSchedule | None = None
 
 
 @dataclass(frozen=True)
-class Stop:
-    """End the processes of the run that goes on."""
+class StopChildrenRequest:
+    """Request to terminate the processes of the current run."""
 
 
 @dataclass(frozen=True)
-class Ended:
-    """How the processes of a run ended.
+class ChildrenResult:
+    """Exit statuses and network statistics of an emulated run.
 
     Attributes:
-        failed: exit status by index of those that failed first; below zero for a signal.
-        carried: link -> (bytes, packets) from when the program began (or the run, if it never did) to its end.
-        relay: what the relay did, if there is one.
-        seconds: from when the program began to its end.
-        host_busy: share of the host's cores, of all processes together, that was in use meanwhile.
+        failed: Exit status, by index, of the processes that failed first; negative for a signal.
+        link_traffic: (bytes, packets) per link since the program started, or since the run started if it never did.
+        relay: Statistics of the delay relay, if there is one.
+        seconds: Duration of the program.
+        host_busy: Utilization of the host's cores, by all processes, in that time.
     """
 
     failed: Mapping[int, int]
-    carried: Mapping[str, tuple[int, int]]
+    link_traffic: Mapping[str, tuple[int, int]]
     relay: Mapping[str, float] | None
     seconds: float
     host_busy: float
 
 
 @dataclass(frozen=True)
-class Refused:
-    """An error in place of an answer."""
+class ErrorReply:
+    """Reply that carries the exception raised by a request."""
 
     error: BaseException

@@ -1,4 +1,4 @@
-"""A plan made real: namespaces, bridges, shaped wires, delays; and what went over them."""
+"""Builds a network plan from namespaces, bridges, shaped links and delays, and counts its traffic."""
 
 from __future__ import annotations
 
@@ -14,67 +14,69 @@ from typing import Any, Literal
 from pyroute2 import IPRoute
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.units import format_rate, format_time
+from geartrain.common.units import format_bandwidth, format_time
 from geartrain.engines.emulated import shaping
 from geartrain.engines.emulated.namespaces import (
     congestion_control,
+    create_netns,
     die_with_parent,
-    enter,
-    inside,
-    limit_window,
-    new_network,
-    take_name,
+    enter_netns,
+    in_netns,
+    limit_receive_buffer,
+    set_hostname,
 )
-from geartrain.engines.emulated.plan import CORE, SWITCH_ADDRESS, Edge, Plan, Way
-from geartrain.engines.emulated.probe import Ping, ping
-from geartrain.engines.emulated.relay import FASTEST, Direction, Relay, open_tap
+from geartrain.engines.emulated.network_plan import CORE_SWITCH, SWITCH_ADDRESS, EmulatedLink, NetworkPlan, ShapedPath
+from geartrain.engines.emulated.probe import PingResult, ping
+from geartrain.engines.emulated.relay import MAX_RELAY_BANDWIDTH, DelayRelay, RelayDirection, open_tap
 from geartrain.perf.cluster.fault_schedule import LinkState
 
 PREFIX_LENGTH = 16
-NEGLIGIBLE = 100e-6
-"""Seconds. A delay up to this is about what the host's own path takes, and nothing is added to that; chosen."""
-_TOO_LONG, _TOO_SHORT, _SLACK = 1.25, 0.9, 200e-6  # what a measured delay may be of the one asked for; chosen
+NEGLIGIBLE_DELAY = 100e-6
+"""Delay in seconds up to which none is added, since the host's own path takes as long (heuristic)."""
+_MAX_DELAY_RATIO, _MIN_DELAY_RATIO, _DELAY_SLACK = 1.25, 0.9, 200e-6  # tolerance for measured delays (heuristic)
 
-RELAYS: set[int] = set()
-"""The relays that this process has started and that still run."""
+RELAY_PIDS: set[int] = set()
+"""Process IDs of the running relays that this process started."""
 
-By = Literal["nothing", "netem", "relay"]
+DelayMethod = Literal["nothing", "netem", "relay"]
 
 
 @dataclass(frozen=True)
 class NetworkInfo:
-    """What a network came to.
+    """Addresses and measured properties of a built network.
 
     Attributes:
-        addresses, interfaces: of each host.
-        congestion: what TCP uses.
-        delay_by: what makes the delays.
-        pings: (from, to, seconds asked for, what an exchange took), one for each different delay.
+        addresses, interfaces: IP address and interface name of each host.
+        congestion: TCP congestion control algorithm.
+        delay_method: The mechanism that adds delays.
+        pings: (source, target, requested seconds, measurement) for each distinct delay.
     """
 
     addresses: tuple[str, ...]
     interfaces: tuple[str, ...]
     congestion: str
-    delay_by: By
-    pings: tuple[tuple[str, str, float, Ping], ...]
+    delay_method: DelayMethod
+    pings: tuple[tuple[str, str, float, PingResult], ...]
 
 
-class Network:
-    """Builds a plan at once. Everything is named after `tag`, which no other run has.
+class EmulatedNetwork:
+    """An emulated network, built on construction.
 
     Args:
-        plan: what to build.
-        tag: six characters.
+        plan: The network to build.
+        tag: Six characters, unique to the run, that prefix all device names.
     """
 
-    def __init__(self, plan: Plan, tag: str) -> None:
+    def __init__(self, plan: NetworkPlan, tag: str) -> None:
         self.plan, self._tag = plan, tag
-        self._switch = new_network()
-        self._networks = {host.name: self._switch if host.name == CORE else new_network() for host in plan.hosts}
+        self._switch_netns = create_netns()
+        self._host_netns = {
+            host.name: self._switch_netns if host.name == CORE_SWITCH else create_netns() for host in plan.hosts
+        }
         self._bridges: dict[str, int] = {}
         self._relay: tuple[int, Connection] | None = None
-        self._delay_by = self._choose_delay()
-        self._ends = [(f"{tag}-{number}a", f"{tag}-{number}b") for number in range(len(plan.edges))]
+        self._delay_method = self._choose_delay()
+        self._interface_pairs = [(f"{tag}-{index}a", f"{tag}-{index}b") for index in range(len(plan.edges))]
         try:
             self._build()
             self.info = self._describe()
@@ -83,35 +85,39 @@ class Network:
             raise
 
     def enter(self, host: int) -> None:
-        """Move this process to a host; it sees the names of all."""
+        """Move this process into a host's namespace and make all hostnames resolvable."""
         hosts = self.plan.hosts
-        enter(self._networks[hosts[host].name])
-        known = {one.machine: one.address for one in reversed(hosts)} | {one.name: one.address for one in hosts}
-        take_name(hosts[host].machine, known)
+        enter_netns(self._host_netns[hosts[host].name])
+        addresses = {entry.hostname: entry.address for entry in reversed(hosts)} | {
+            entry.name: entry.address for entry in hosts
+        }
+        set_hostname(hosts[host].hostname, addresses)
 
     def set_link(self, link: str, state: LinkState) -> None:
-        """Let a link be as planned events have it; as it was built, if none holds."""
-        for edge, (end, bridge) in zip(self.plan.edges, self._ends, strict=True):
-            for network, name, ways in ((self._network_of(edge), end, edge.up), (self._switch, bridge, edge.down)):
-                number = next((number for number, way in enumerate(ways) if way.link == link), None)
-                if number is not None:
-                    with inside(network) as route:
-                        by_kernel = self._delay_by == "netem"
-                        shaping.change(route, _index(route, name), ways, number, edge.mtu, state, by_kernel)
+        """Apply a fault state to a link. A state without faults restores its original settings."""
+        for edge, (end, bridge) in zip(self.plan.edges, self._interface_pairs, strict=True):
+            for netns, name, paths in ((self._netns_of(edge), end, edge.up), (self._switch_netns, bridge, edge.down)):
+                index = next((index for index, path in enumerate(paths) if path.link == link), None)
+                if index is not None:
+                    with in_netns(netns) as route:
+                        use_netem = self._delay_method == "netem"
+                        shaping.apply_link_state(
+                            route, _interface_index(route, name), paths, index, edge.mtu, state, use_netem
+                        )
 
-    def carried(self) -> dict[str, tuple[int, int]]:
-        """Link -> (bytes, packets) since it was built, headers included."""
-        found: dict[str, tuple[int, int]] = {}
-        with inside(self._switch) as core:
-            for edge, (_, name) in zip(self.plan.edges, self._ends, strict=True):
-                found |= shaping.carried(core, _index(core, name), edge.down)
-        for edge, (name, _) in zip(self.plan.edges, self._ends, strict=True):
-            with inside(self._network_of(edge)) as route:
-                found |= shaping.carried(route, _index(route, name), edge.up)
-        return found
+    def link_traffic(self) -> dict[str, tuple[int, int]]:
+        """Return (bytes, packets) per link since the network was built, including headers."""
+        traffic: dict[str, tuple[int, int]] = {}
+        with in_netns(self._switch_netns) as core:
+            for edge, (_, name) in zip(self.plan.edges, self._interface_pairs, strict=True):
+                traffic |= shaping.read_traffic(core, _interface_index(core, name), edge.down)
+        for edge, (name, _) in zip(self.plan.edges, self._interface_pairs, strict=True):
+            with in_netns(self._netns_of(edge)) as route:
+                traffic |= shaping.read_traffic(route, _interface_index(route, name), edge.up)
+        return traffic
 
     def relay_report(self) -> dict[str, float] | None:
-        """What the relay did since it was last asked; None without one."""
+        """Return the relay's statistics since the last call, or None if there is no relay."""
         if self._relay is None:
             return None
         self._relay[1].send(("report",))
@@ -119,189 +125,202 @@ class Network:
         return report
 
     def descriptors(self) -> set[int]:
-        """What holds the network open; a process that shall not hold it closes them."""
-        held = {self._switch, *self._networks.values()}
-        return held | ({self._relay[1].fileno()} if self._relay else set())
+        """Return the file descriptors that keep the network alive, for child processes to close."""
+        fds = {self._switch_netns, *self._host_netns.values()}
+        return fds | ({self._relay[1].fileno()} if self._relay else set())
 
     def close(self) -> None:
-        """Let go of it: the kernel takes namespaces away once no process lives in them, and their devices with them."""
+        """Release the network. The kernel removes each namespace and its devices once it is unused."""
         if self._relay is not None:
             pid, control = self._relay
             control.close()
             os.waitpid(pid, 0)
-            RELAYS.discard(pid)
+            RELAY_PIDS.discard(pid)
             self._relay = None
-        for held in {self._switch, *self._networks.values()}:
-            os.close(held)
-        self._networks = {}
+        for fd in {self._switch_netns, *self._host_netns.values()}:
+            os.close(fd)
+        self._host_netns = {}
 
     # --- building ---------------------------------------------------------------------------------------------------
 
-    def _choose_delay(self) -> By:
-        if self.plan.longest <= NEGLIGIBLE:
+    def _choose_delay(self) -> DelayMethod:
+        if self.plan.max_latency <= NEGLIGIBLE_DELAY:
             return "nothing"
-        with inside(self._switch) as route:
-            if shaping.has_netem(route, _index(route, "lo")):
+        with in_netns(self._switch_netns) as route:
+            if shaping.has_netem(route, _interface_index(route, "lo")):
                 return "netem"
         for edge in self.plan.edges:
-            for way in (*edge.up, *edge.down):
-                if edge.latency > 0 and math.isfinite(way.rate) and way.rate > FASTEST:
+            for path in (*edge.up, *edge.down):
+                if edge.latency > 0 and math.isfinite(path.bandwidth) and path.bandwidth > MAX_RELAY_BANDWIDTH:
                     raise ConfigurationError(
-                        f"link {way.link} has a delay and carries {format_rate(way.rate)}; without netem in the kernel "
-                        f"a relay makes delays, and it carries {format_rate(FASTEST)} at most.\n"
+                        f"link {path.link} has a delay and carries {format_bandwidth(path.bandwidth)}; without netem in the kernel "
+                        f"a relay makes delays, and it carries {format_bandwidth(MAX_RELAY_BANDWIDTH)} at most.\n"
                         "  load sch_netem, take a slower cluster, or one without delays"
                     )
         return "relay"
 
-    def _network_of(self, edge: Edge) -> int:
-        return self._networks.get(edge.end, self._switch)
+    def _netns_of(self, edge: EmulatedLink) -> int:
+        return self._host_netns.get(edge.end, self._switch_netns)
 
     def _build(self) -> None:
-        with inside(self._switch) as core:
-            for number, bridge in enumerate(self.plan.bridges):
-                name = f"{self._tag}-br{number}"
+        with in_netns(self._switch_netns) as core:
+            for index, bridge in enumerate(self.plan.bridges):
+                name = f"{self._tag}-br{index}"
                 core.link("add", ifname=name, kind="bridge", br_stp_state=0, br_mcast_snooping=0)
-                self._bridges[bridge] = _index(core, name)
+                self._bridges[bridge] = _interface_index(core, name)
                 core.link("set", index=self._bridges[bridge], state="up")
-            if CORE in self._networks:
-                core.addr("add", index=self._bridges[CORE], address=SWITCH_ADDRESS, prefixlen=PREFIX_LENGTH)
-        taps = [tap for edge, names in zip(self.plan.edges, self._ends, strict=True) for tap in self._join(edge, names)]
+            if CORE_SWITCH in self._host_netns:
+                core.addr("add", index=self._bridges[CORE_SWITCH], address=SWITCH_ADDRESS, prefixlen=PREFIX_LENGTH)
+        taps = [
+            tap
+            for edge, names in zip(self.plan.edges, self._interface_pairs, strict=True)
+            for tap in self._create_link(edge, names)
+        ]
         if taps:
             self._start_relay(taps)
         self._limit_windows()
 
     def _limit_windows(self) -> None:
         for host in self.plan.hosts:
-            rate = self.plan.rate_into(host.name)
-            if math.isfinite(rate):
-                with inside(self._networks[host.name]):
-                    limit_window(shaping.window(rate, self.plan.longest))
+            bandwidth = self.plan.ingress_bandwidth(host.name)
+            if math.isfinite(bandwidth):
+                with in_netns(self._host_netns[host.name]):
+                    limit_receive_buffer(shaping.receive_buffer_bytes(bandwidth, self.plan.max_latency))
 
-    def _join(self, edge: Edge, names: tuple[str, str]) -> list[tuple[Edge, int, int]]:
-        """Lay one wire; with a delay by relay, hand back its two taps."""
-        network, taps = self._network_of(edge), []
-        if self._delay_by == "relay" and edge.latency > 0:
-            taps.append((edge, _tap(network, names[0]), _tap(self._switch, names[1])))
+    def _create_link(self, edge: EmulatedLink, names: tuple[str, str]) -> list[tuple[EmulatedLink, int, int]]:
+        """Create one link. If the relay delays it, return its two tap devices."""
+        netns, taps = self._netns_of(edge), []
+        if self._delay_method == "relay" and edge.latency > 0:
+            taps.append((edge, _open_tap_in(netns, names[0]), _open_tap_in(self._switch_netns, names[1])))
         else:
-            with inside(self._switch) as core:
-                core.link("add", ifname=names[1], kind="veth", peer={"ifname": names[0], "net_ns_fd": network})
-        with inside(self._switch) as core:
-            self._set_up(core, names[1], edge, edge.down, master=self._bridges[edge.bridge])
-        with inside(network) as route:
-            if edge.end in self._bridges and edge.end not in self._networks:
-                self._set_up(route, names[0], edge, edge.up, master=self._bridges[edge.end])
+            with in_netns(self._switch_netns) as core:
+                core.link("add", ifname=names[1], kind="veth", peer={"ifname": names[0], "net_ns_fd": netns})
+        with in_netns(self._switch_netns) as core:
+            self._configure_interface(core, names[1], edge, edge.down, master=self._bridges[edge.bridge])
+        with in_netns(netns) as route:
+            if edge.end in self._bridges and edge.end not in self._host_netns:
+                self._configure_interface(route, names[0], edge, edge.up, master=self._bridges[edge.end])
             else:
-                self._address(route, self._set_up(route, names[0], edge, edge.up), edge)
+                self._assign_address(route, self._configure_interface(route, names[0], edge, edge.up), edge)
         return taps
 
-    def _set_up(self, route: IPRoute, name: str, edge: Edge, ways: tuple[Way, ...], **more: Any) -> int:
-        device = _index(route, name)
-        piece = max(shaping.piece(way.rate, edge.mtu) for way in ways)
-        route.link("set", index=device, mtu=edge.mtu, txqlen=shaping.QUEUE_PIECES, gso_max_size=piece)
-        route.link("set", index=device, state="up", **more)
-        by_kernel = self._delay_by == "netem"
-        shaping.shape(route, device, ways, edge.mtu, by_kernel)
-        if by_kernel:
-            shaping.delay_by_kernel(route, device, ways)
+    def _configure_interface(
+        self, route: IPRoute, name: str, edge: EmulatedLink, paths: tuple[ShapedPath, ...], **link_options: Any
+    ) -> int:
+        device = _interface_index(route, name)
+        gso_size = max(shaping.gso_bytes(path.bandwidth, edge.mtu) for path in paths)
+        route.link("set", index=device, mtu=edge.mtu, txqlen=shaping.QUEUE_FRAMES, gso_max_size=gso_size)
+        route.link("set", index=device, state="up", **link_options)
+        use_netem = self._delay_method == "netem"
+        shaping.limit_bandwidth(route, device, paths, edge.mtu, use_netem)
+        if use_netem:
+            shaping.add_netem_delay(route, device, paths)
         return device
 
-    def _address(self, route: IPRoute, device: int, edge: Edge) -> None:
+    def _assign_address(self, route: IPRoute, device: int, edge: EmulatedLink) -> None:
         address = next(host.address for host in self.plan.hosts if host.name == edge.end)
-        if not edge.sisters:
+        if not edge.local_peers:
             route.addr("add", index=device, address=address, prefixlen=PREFIX_LENGTH)
-        for sister in edge.sisters:
-            route.route("add", dst=f"{sister}/32", oif=device, scope="link", prefsrc=address)
+        for peer in edge.local_peers:
+            route.route("add", dst=f"{peer}/32", oif=device, scope="link", prefsrc=address)
 
     # --- delay ------------------------------------------------------------------------------------------------------
 
-    def _start_relay(self, taps: list[tuple[Edge, int, int]]) -> None:
-        directions = [d for _, end, bridge in taps for d in (Direction(end, bridge), Direction(bridge, end))]
-        here, there = Pipe()
-        station = os.getpid()
+    def _start_relay(self, taps: list[tuple[EmulatedLink, int, int]]) -> None:
+        directions = [d for _, end, bridge in taps for d in (RelayDirection(end, bridge), RelayDirection(bridge, end))]
+        parent_end, relay_end = Pipe()
+        supervisor_pid = os.getpid()
         pid = os.fork()
         if pid == 0:
             try:
-                die_with_parent(station)
-                # It must hold no network but by its taps, and nobody's channel.
-                _close_all_but({0, 1, 2, there.fileno(), *(tap for _, *ends in taps for tap in ends)})
-                Relay(directions, there).run()
+                die_with_parent(supervisor_pid)
+                # The relay must not keep namespaces (except via its taps) or other connections open.
+                _close_all_but({0, 1, 2, relay_end.fileno(), *(tap for _, *ends in taps for tap in ends)})
+                DelayRelay(directions, relay_end).run()
             finally:
                 os._exit(0)
-        there.close()
+        relay_end.close()
         for _, end, bridge in taps:
             os.close(end)
             os.close(bridge)
-        RELAYS.add(pid)
-        self._relay = pid, here
-        spared = self._crossing()
-        here.send(("hold", [hold for edge, *_ in taps for hold in _holds(edge, spared)]))
-        here.recv()
+        RELAY_PIDS.add(pid)
+        self._relay = pid, parent_end
+        base_delay = self._measure_base_delay()
+        parent_end.send(("hold", [delay for edge, *_ in taps for delay in _relay_delays(edge, base_delay)]))
+        parent_end.recv()
 
-    def _crossing(self) -> float:
-        """Seconds that a frame takes through the relay, and all else on half of a route, when it is not held."""
-        a, b, _ = min(self.plan.latencies, key=lambda one: one[2] if one[2] > 0 else float("inf"))
-        return self._ping(a, b).least / 2
+    def _measure_base_delay(self) -> float:
+        """Measure the seconds that half a route takes, including the relay, without added delay."""
+        a, b, _ = min(self.plan.latencies, key=lambda entry: entry[2] if entry[2] > 0 else float("inf"))
+        return self._ping(a, b).minimum / 2
 
-    def _ping(self, a: int, b: int) -> Ping:
+    def _ping(self, a: int, b: int) -> PingResult:
         hosts = self.plan.hosts
-        networks = self._networks[hosts[a].name], self._networks[hosts[b].name]
+        networks = self._host_netns[hosts[a].name], self._host_netns[hosts[b].name]
         return ping(*networks, hosts[b].address)
 
     def _describe(self) -> NetworkInfo:
         hosts = self.plan.hosts
-        pings = tuple((hosts[a].name, hosts[b].name, asked, self._ping(a, b)) for a, b, asked in self.plan.latencies)
-        if self._delay_by != "nothing":
-            for one in pings:
-                _check(*one)
-        with inside(self._switch):
+        pings = tuple(
+            (hosts[a].name, hosts[b].name, requested, self._ping(a, b)) for a, b, requested in self.plan.latencies
+        )
+        if self._delay_method != "nothing":
+            for entry in pings:
+                _check_measured_delay(*entry)
+        with in_netns(self._switch_netns):
             congestion = congestion_control()
         return NetworkInfo(
-            tuple(host.address for host in hosts), tuple(self._interfaces()), congestion, self._delay_by, pings
+            tuple(host.address for host in hosts), tuple(self._interfaces()), congestion, self._delay_method, pings
         )
 
     def _interfaces(self) -> Iterator[str]:
         for host in self.plan.hosts:
             outward = [
                 name
-                for edge, (name, _) in zip(self.plan.edges, self._ends, strict=True)
-                if edge.end == host.name and not edge.sisters
+                for edge, (name, _) in zip(self.plan.edges, self._interface_pairs, strict=True)
+                if edge.end == host.name and not edge.local_peers
             ]
-            yield f"{self._tag}-br{self.plan.bridges.index(CORE)}" if host.name == CORE else outward[0]
+            yield f"{self._tag}-br{self.plan.bridges.index(CORE_SWITCH)}" if host.name == CORE_SWITCH else outward[0]
 
 
-def _holds(edge: Edge, spared: float) -> list[tuple[float, dict[int, float]]]:
-    """(seconds, seconds by node) for both directions; `spared` is what each crossing takes anyhow."""
-    held = []
-    for ways in (edge.up, edge.down):
-        # Where one end alone delays, as in a matrix, the crossing at the other end is spared here, too.
-        times = 2 if ways[0].nodes else 1
-        ways = tuple(replace(way, latency=max(0.0, way.latency - times * spared)) for way in ways)
-        nodes = {node: way.latency for way in ways for node in way.nodes}
-        held.append((0.0 if nodes else ways[0].latency, nodes))
-    return held
+def _relay_delays(edge: EmulatedLink, base_delay: float) -> list[tuple[float, dict[int, float]]]:
+    """Return (default delay, delay by node) in seconds for both directions, less `base_delay`."""
+    delays = []
+    for paths in (edge.up, edge.down):
+        # If only one end adds delay, as in a matrix, subtract the other end's base delay too.
+        num_crossings = 2 if paths[0].nodes else 1
+        paths = tuple(replace(path, latency=max(0.0, path.latency - num_crossings * base_delay)) for path in paths)
+        nodes = {node: path.latency for path in paths for node in path.nodes}
+        delays.append((0.0 if nodes else paths[0].latency, nodes))
+    return delays
 
 
-def _check(source: str, target: str, asked: float, got: Ping) -> None:
-    if asked > NEGLIGIBLE and not asked * _TOO_SHORT - _SLACK <= got.least <= asked * _TOO_LONG + _SLACK:
+def _check_measured_delay(source: str, target: str, requested: float, measured: PingResult) -> None:
+    if (
+        requested > NEGLIGIBLE_DELAY
+        and not requested * _MIN_DELAY_RATIO - _DELAY_SLACK
+        <= measured.minimum
+        <= requested * _MAX_DELAY_RATIO + _DELAY_SLACK
+    ):
         raise ConfigurationError(
-            f"from {source} to {target} a message shall take {format_time(asked)}, but the quickest of "
-            f"{got.num} took {format_time(got.least)}; the delay cannot be emulated accurately on this host now.\n"
+            f"from {source} to {target} a message shall take {format_time(requested)}, but the quickest of "
+            f"{measured.num_samples} took {format_time(measured.minimum)}; the delay cannot be emulated accurately on this host now.\n"
             "  try again when the host is less busy, or take a cluster without delays"
         )
 
 
-def _close_all_but(kept: set[int]) -> None:
+def _close_all_but(keep_open: set[int]) -> None:
     for name in os.listdir("/proc/self/fd"):
-        if int(name) not in kept:
+        if int(name) not in keep_open:
             with suppress(OSError):
                 os.close(int(name))
 
 
-def _tap(network: int, name: str) -> int:
-    with inside(network):
+def _open_tap_in(netns: int, name: str) -> int:
+    with in_netns(netns):
         return open_tap(name)
 
 
-def _index(route: IPRoute, name: str) -> int:
-    found: list[int] = route.link_lookup(ifname=name)
-    return found[0]
+def _interface_index(route: IPRoute, name: str) -> int:
+    indices: list[int] = route.link_lookup(ifname=name)
+    return indices[0]

@@ -1,4 +1,4 @@
-"""How long a message takes: a ping-like exchange of datagrams between two networks, by one process in both."""
+"""Measures the latency between two network namespaces with UDP round trips from one process."""
 
 from __future__ import annotations
 
@@ -8,45 +8,45 @@ from dataclasses import dataclass
 from statistics import median
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated.namespaces import inside
+from geartrain.engines.emulated.namespaces import in_netns
 
-_TURNS = 20  # chosen
-_LIMIT = 3.0  # seconds for one turn; the longest delay there and back is below; chosen
+_MAX_ROUND_TRIPS = 20  # heuristic
+_ROUND_TRIP_TIMEOUT = 3.0  # seconds; above the longest round-trip delay (heuristic)
 
 
 @dataclass(frozen=True)
-class Ping:
-    """Seconds one way, as half of there and back: the least and the median of `num` exchanges."""
+class PingResult:
+    """Minimum and median one-way latency in seconds, measured as half the round-trip time."""
 
-    least: float
+    minimum: float
     median: float
-    num: int
+    num_samples: int
 
 
-def ping(network_a: int, network_b: int, address_b: str) -> Ping:
-    """Send datagrams from one network to an address in the other, and back."""
-    with inside(network_b):
-        there = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        there.bind((address_b, 0))
-    with inside(network_a):
-        here = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    with here, there:
-        here.settimeout(_LIMIT)
-        there.settimeout(_LIMIT)
-        _turn(here, there)  # the first finds out who has the address
-        first = _turn(here, there)
-        turns = max(5, min(_TURNS, int(1.0 / first)))
-        took = sorted([first, *(_turn(here, there) for _ in range(turns - 1))])
-    return Ping(took[0] / 2, median(took) / 2, turns)
+def ping(netns_a: int, netns_b: int, address_b: str) -> PingResult:
+    """Measure the latency from one namespace to an address in another."""
+    with in_netns(netns_b):
+        server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        server.bind((address_b, 0))
+    with in_netns(netns_a):
+        client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    with client, server:
+        client.settimeout(_ROUND_TRIP_TIMEOUT)
+        server.settimeout(_ROUND_TRIP_TIMEOUT)
+        _time_round_trip(client, server)  # the first round trip includes address resolution
+        first = _time_round_trip(client, server)
+        num_samples = max(5, min(_MAX_ROUND_TRIPS, int(1.0 / first)))
+        round_trips = sorted([first, *(_time_round_trip(client, server) for _ in range(num_samples - 1))])
+    return PingResult(round_trips[0] / 2, median(round_trips) / 2, num_samples)
 
 
-def _turn(here: socket.socket, there: socket.socket) -> float:
-    begun = time.perf_counter()
+def _time_round_trip(client: socket.socket, server: socket.socket) -> float:
+    start_time = time.perf_counter()
     try:
-        here.sendto(b"ping", there.getsockname())
-        word, back = there.recvfrom(16)
-        there.sendto(word, back)
-        here.recv(16)
+        client.sendto(b"ping", server.getsockname())
+        payload, sender = server.recvfrom(16)
+        server.sendto(payload, sender)
+        client.recv(16)
     except TimeoutError:
         raise ConfigurationError("no message arrives in the emulated network; a firewall may forbid it") from None
-    return time.perf_counter() - begun
+    return time.perf_counter() - start_time

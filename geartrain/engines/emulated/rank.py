@@ -1,4 +1,4 @@
-"""What a rank of the emulated engine has around it: its interface, the counters of its wire, its accelerator."""
+"""Sets up the network interface, traffic counters and accelerator of an emulated rank."""
 
 from __future__ import annotations
 
@@ -8,87 +8,94 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
-from geartrain.common.seeding import stream_seed
-from geartrain.engines.emulated.accelerator import Accelerator
-from geartrain.engines.emulated.begin import program_begins
-from geartrain.engines.emulated.counters import Carried, WireCounter
-from geartrain.engines.emulated.namespaces import sharp_timers
-from geartrain.engines.launch.cleanup import MARK
-from geartrain.engines.launch.loopback import listening_store
-from geartrain.engines.launch.rank_process import Program, RankProcess
-from geartrain.engines.simulated.compute import Pacer, Prices
-from geartrain.perf.cluster.fault_schedule import Timetable
-from geartrain.perf.cluster.placement import Pace
+from geartrain.common.seeding import derive_seed
+from geartrain.engines.emulated.accelerator import EmulatedAccelerator
+from geartrain.engines.emulated.counters import NicCounter, NicTraffic
+from geartrain.engines.emulated.namespaces import minimize_timer_slack
+from geartrain.engines.emulated.start_signal import signal_program_start
+from geartrain.engines.launch.cleanup import RUN_ID_ENV
+from geartrain.engines.launch.loopback import create_server_store
+from geartrain.engines.launch.rank_process import LaunchProgram, RankProcess
+from geartrain.engines.simulated.compute import OpTimeCache, SpeedSampler
+from geartrain.perf.cluster.fault_schedule import FaultSchedule
+from geartrain.perf.cluster.placement import DeviceSpeed
 from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.compute.hosts import HostShare
+from geartrain.perf.compute.offload import HostShare
 
 
 @dataclass(frozen=True)
-class Seat:
-    """Where a rank sits.
+class EmulatedRankConfig:
+    """Network and device settings of one emulated rank.
 
     Attributes:
-        interface: of its way out; `first` on its host, it tells what the wire carried at each step.
-        device, pace, share: what computes, if that is emulated, and its share of the host.
-        node: of the cluster.
+        interface: Name of its outgoing network interface.
+        reports_traffic: Whether it is the first rank on its host, which logs the traffic of each step.
+        device, pace, host_share: The emulated device, if any, its speed and its share of the host.
+        node: Node index in the cluster.
     """
 
     interface: str
-    first: bool
+    reports_traffic: bool
     device: Device | None = None
-    pace: Pace = field(default_factory=Pace)
+    pace: DeviceSpeed = field(default_factory=DeviceSpeed)
     node: int = 0
-    share: HostShare | None = None
+    host_share: HostShare | None = None
 
 
 @dataclass(frozen=True)
 class EmulatedProgram:
-    """Runs another program with the surroundings of an emulated rank.
+    """Wraps a program so that it runs as an emulated rank.
 
     Args:
-        inner: what the rank runs.
-        seats: of all ranks.
-        mark: id of the run, for those who look for what it left.
-        compute: prices the work of devices; None leaves computing to the host.
-        seed: of the run.
-        timetable: of planned events; here, of slowdowns.
+        inner: The program to run.
+        rank_configs: Settings of all ranks.
+        run_id: ID of the run, used to find leftover processes.
+        compute: Estimates device time. With None, computation runs at host speed.
+        seed: Seed of the run.
+        fault_schedule: The injected faults, of which only slowdowns apply here.
     """
 
-    inner: Program
-    seats: tuple[Seat, ...]
-    mark: str
+    inner: LaunchProgram
+    rank_configs: tuple[EmulatedRankConfig, ...]
+    run_id: str
     compute: ComputeModel | None
     seed: int
-    timetable: Timetable
+    fault_schedule: FaultSchedule
 
     def run(self, rank: RankProcess) -> Any:
-        """See `Program`."""
-        seat = self.seats[rank.rank]
-        # What a script starts by itself shall bear the mark and use the wire, too.
-        os.environ.update({MARK: self.mark, "GLOO_SOCKET_IFNAME": seat.interface, "TP_SOCKET_IFNAME": seat.interface})
+        """Set up emulation for `rank` and run the wrapped program."""
+        config = self.rank_configs[rank.rank]
+        # Subprocesses of a script must inherit the run ID and use the emulated link.
+        os.environ.update(
+            {RUN_ID_ENV: self.run_id, "GLOO_SOCKET_IFNAME": config.interface, "TP_SOCKET_IFNAME": config.interface}
+        )
         accelerator = None
-        if self.compute is not None and seat.device is not None:
-            pacer = Pacer(seat.pace, stream_seed(self.seed, rank.rank, "pace"), self.timetable.slowdowns(seat.node))
+        if self.compute is not None and config.device is not None:
+            speed_sampler = SpeedSampler(
+                config.pace, derive_seed(self.seed, rank.rank, "pace"), self.fault_schedule.slowdowns(config.node)
+            )
             recorder = rank.recorder
-            accelerator = Accelerator(
-                Prices(self.compute, seat.device, seat.share),
-                pacer,
+            accelerator = EmulatedAccelerator(
+                OpTimeCache(self.compute, config.device, config.host_share),
+                speed_sampler,
                 recorder.log.counts,
                 now=lambda: recorder.now() if recorder.recording else 0.0,
             )
-        rank.recorder.surroundings = Emulation(accelerator, WireCounter(seat.interface) if seat.first else None)
-        sharp_timers()
-        with accelerator.lane() if accelerator is not None else nullcontext():
+        rank.recorder.engine_hooks = EmulationHooks(
+            accelerator, NicCounter(config.interface) if config.reports_traffic else None
+        )
+        minimize_timer_slack()
+        with accelerator.timed_thread() if accelerator is not None else nullcontext():
             return self.inner.run(rank)
 
 
-class Emulation:
-    """See `Surroundings`."""
+class EmulationHooks:
+    """Recorder hooks that drive the emulated accelerator and the per-step traffic counters."""
 
-    def __init__(self, accelerator: Accelerator | None, counter: WireCounter | None) -> None:
+    def __init__(self, accelerator: EmulatedAccelerator | None, counter: NicCounter | None) -> None:
         self._accelerator, self._counter = accelerator, counter
-        self._before: Carried | None = None
+        self._step_start_traffic: NicTraffic | None = None
 
     def wait_for_device(self) -> None:
         if self._accelerator is not None:
@@ -98,29 +105,32 @@ class Emulation:
         if self._accelerator is not None:
             self._accelerator.resume()
 
-    def enter_lane(self) -> None:
+    def enter_task(self) -> None:
         if self._accelerator is not None:
             self._accelerator.enter_lane()
 
     def begin_program(self) -> None:
-        program_begins()
+        signal_program_start()
 
     def begin_step(self) -> None:
         if self._accelerator is not None:
             self._accelerator.new_step()
         if self._counter is not None:
-            self._before = self._counter.read()
+            self._step_start_traffic = self._counter.read()
 
     def end_step(self) -> dict[str, float]:
-        """What the host's wire carried in the step, both ways."""
-        if self._counter is None or self._before is None:
+        """Return the bytes and packets that the host sent and received during the step."""
+        if self._counter is None or self._step_start_traffic is None:
             return {}
         now = self._counter.read()
-        return {f"wire_{name}": float(n - b) for name, n, b in zip(Carried._fields, now, self._before, strict=True)}
+        return {
+            f"wire_{name}": float(n - b)
+            for name, n, b in zip(NicTraffic._fields, now, self._step_start_traffic, strict=True)
+        }
 
 
 def serve_store(address: str, port: int) -> None:
-    """The store in which ranks meet, as torchrun's agent would keep it: for as long as this process lives."""
-    store = listening_store(address, port)
+    """Serve the rendezvous store until this process exits, as torchrun's agent would."""
+    store = create_server_store(address, port)
     while store is not None:
         signal.pause()

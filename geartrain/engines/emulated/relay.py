@@ -1,11 +1,11 @@
-"""Delay in user space, where the kernel has no netem: a process between two tap devices, in place of a wire.
+"""Adds link delay in user space, by relaying between tap devices, if the kernel lacks netem.
 
-Frames come in the size in which the network stack makes them, up to 64 KiB with the work of cutting and summing left
-open (`IFF_VNET_HDR`), and go on as they came. So Python moves a few large pieces, not many packets. Each frame waits
-for its time on a heap; the kernel's timer wakes the process. Rates are the kernel's business on either side.
+Frames are up to 64 KiB, with segmentation and checksums offloaded (`IFF_VNET_HDR`), and are forwarded unchanged. Python
+therefore handles a few large frames instead of many packets. Each frame waits on a heap until a kernel timer wakes the
+process. The kernel shapes bandwidth on either side.
 
-What one frame costs, and with it the rate that one relay carries, `benchmarks/emulated_links.py` measures: 2.5 Gbit/s
-of one stream took 37 % of a core and came within 2 %, on a busy host; at 5 Gbit/s a tenth was missing.
+`benchmarks/emulated_links.py` measures the relay's throughput. On a busy host, one 2.5 Gbit/s stream used 37 % of a
+core and was within 2 % of its target. At 5 Gbit/s it fell 10 % short.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated.namespaces import sharp_timers
+from geartrain.engines.emulated.namespaces import minimize_timer_slack
 
-FASTEST = 3e9 / 8
-"""Bytes per second, headers included, of the fastest wire with a delay; chosen by that measurement."""
+MAX_RELAY_BANDWIDTH = 3e9 / 8
+"""Maximum bandwidth of a relayed link in bytes/s, including headers, based on the benchmark."""
 
 _SET_DEVICE, _SET_OFFLOAD = 0x400454CA, 0x400454D0
 _TAP, _NO_PACKET_INFO, _VNET_HEADER = 0x0002, 0x1000, 0x4000
-_OFFLOADS = 0x01 | 0x02 | 0x08  # checksums; TCP over IPv4 in one piece; ECN
-_HEADER = 10  # bytes before each frame that say what was left open
-_ETHERTYPE = _HEADER + 12
-_NODE = _HEADER + 14 + 18  # the byte of an IPv4 destination that is the node
+_OFFLOADS = 0x01 | 0x02 | 0x08  # checksums, TCP/IPv4 segmentation, ECN
+_VNET_HEADER_BYTES = 10  # offload metadata before each frame
+_ETHERTYPE_OFFSET = _VNET_HEADER_BYTES + 12
+_NODE_OFFSET = _VNET_HEADER_BYTES + 14 + 18  # the byte of an IPv4 destination that is the node
 _IPV4 = b"\x08\x00"
-_LARGEST = 70_000
-_BATCH = 64  # frames read from one device before the others get a turn; chosen
-_BATCH_OUT = 64
+_MAX_FRAME_BYTES = 70_000
+_READ_BATCH = 64  # frames read from one device before moving to the next (heuristic)
+_WRITE_BATCH = 64
 
 
 def open_tap(name: str) -> int:
-    """Make a tap device in the network this process is in; it lives as long as the descriptor is open."""
+    """Create a tap device in the current namespace. It exists while the returned descriptor is open."""
     try:
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
@@ -60,115 +60,115 @@ def open_tap(name: str) -> int:
 
 
 @dataclass
-class Direction:
-    """One way through the relay.
+class RelayDirection:
+    """One forwarding direction of the delay relay.
 
     Attributes:
-        source, target: descriptors of tap devices.
-        hold: seconds that a frame waits.
-        by_node: instead of it, for frames to these nodes.
+        source, target: File descriptors of the tap devices.
+        default_delay: Seconds by which to delay a frame.
+        delay_by_node: Delays that override the default for these destination nodes.
     """
 
     source: int
     target: int
-    hold: float = 0.0
-    by_node: Mapping[int, float] = field(default_factory=dict)
+    default_delay: float = 0.0
+    delay_by_node: Mapping[int, float] = field(default_factory=dict)
 
     def delay(self, frame: bytes) -> float:
-        """How long this frame waits."""
-        if self.by_node and frame[_ETHERTYPE : _ETHERTYPE + 2] == _IPV4:
-            return self.by_node.get(frame[_NODE], self.hold)
-        return self.hold
+        """Return the delay for `frame`, in seconds."""
+        if self.delay_by_node and frame[_ETHERTYPE_OFFSET : _ETHERTYPE_OFFSET + 2] == _IPV4:
+            return self.delay_by_node.get(frame[_NODE_OFFSET], self.default_delay)
+        return self.default_delay
 
 
 @dataclass
 class RelayReport:
-    """What the relay did: frames, how late it let them go (seconds), frames lost, and its share of a core."""
+    """Relay statistics: frame count, forwarding lag in seconds, dropped frames and CPU usage."""
 
     frames: int = 0
-    late_sum: float = 0.0
-    late_most: float = 0.0
+    total_lag: float = 0.0
+    max_lag: float = 0.0
     lost: int = 0
-    busy: float = 0.0
-    since: float = field(default_factory=time.monotonic)
+    start_cpu_time: float = 0.0
+    start_time: float = field(default_factory=time.monotonic)
 
     def as_json(self) -> dict[str, float]:
-        """For the record of a run."""
-        wall = max(time.monotonic() - self.since, 1e-9)
-        mean = self.late_sum / self.frames if self.frames else 0.0
+        """Return the statistics as a dict for the run record."""
+        wall = max(time.monotonic() - self.start_time, 1e-9)
+        mean = self.total_lag / self.frames if self.frames else 0.0
         return {
             "frames": self.frames,
             "late_mean": mean,
-            "late_most": self.late_most,
+            "late_most": self.max_lag,
             "lost": self.lost,
-            "busy": (time.process_time() - self.busy) / wall,
+            "busy": (time.process_time() - self.start_cpu_time) / wall,
         }
 
 
-class Relay:
-    """The loop of the relay's process.
+class DelayRelay:
+    """Event loop of the process that delays frames between tap devices.
 
     Args:
-        directions: all ways through it.
-        control: takes ("hold", [(hold, by_node) per direction]) and ("report",), which is answered and starts anew.
-            When its other end is closed, the relay ends.
+        directions: All forwarding directions.
+        control: Accepts ("hold", [(default_delay, delay_by_node) per direction]) and ("report",), which returns and
+            resets the statistics. The relay exits when the other end is closed.
     """
 
-    def __init__(self, directions: Sequence[Direction], control: Connection) -> None:
-        self._control, self._from = control, {direction.source: direction for direction in directions}
+    def __init__(self, directions: Sequence[RelayDirection], control: Connection) -> None:
+        self._control, self._by_source = control, {direction.source: direction for direction in directions}
         self._directions = directions
         self._heap: list[tuple[float, int, int, bytes]] = []
-        self._number = 0
-        self._timer = _Timer()
+        self._sequence = 0
+        self._timer = _TimerFd()
         self._report = RelayReport()
 
     def run(self) -> None:
-        """Until nobody wants it any more."""
-        sharp_timers()
+        """Forward frames until the control connection is closed."""
+        minimize_timer_slack()
         poll = select.epoll()
-        for descriptor in (*self._from, self._control.fileno(), self._timer.descriptor):
+        for descriptor in (*self._by_source, self._control.fileno(), self._timer.descriptor):
             poll.register(descriptor, select.EPOLLIN)
         self._start_report()
         while True:
             for descriptor, _ in poll.poll():
                 if descriptor == self._control.fileno():
-                    if not self._obey():
+                    if not self._handle_command():
                         return
-                elif descriptor in self._from:
-                    self._read(self._from[descriptor])
+                elif descriptor in self._by_source:
+                    self._read(self._by_source[descriptor])
                 else:
                     self._timer.clear()
-            self._let_go()
+            self._forward_due_frames()
 
     def _start_report(self) -> None:
-        self._report = RelayReport(busy=time.process_time())
+        self._report = RelayReport(start_cpu_time=time.process_time())
 
-    def _obey(self) -> bool:
+    def _handle_command(self) -> bool:
         try:
-            word, *rest = self._control.recv()
+            command, *rest = self._control.recv()
         except EOFError:
             return False
-        if word == "hold":
-            for direction, (hold, by_node) in zip(self._directions, rest[0], strict=True):
-                direction.hold, direction.by_node = hold, by_node
+        if command == "hold":
+            for direction, (delay, by_node) in zip(self._directions, rest[0], strict=True):
+                direction.default_delay, direction.delay_by_node = delay, by_node
         self._control.send(self._report.as_json())
         self._start_report()
         return True
 
-    def _read(self, direction: Direction) -> None:
+    def _read(self, direction: RelayDirection) -> None:
         source = direction.source
-        for _ in range(_BATCH):
+        for _ in range(_READ_BATCH):
             try:
-                frame = os.read(source, _LARGEST)
+                frame = os.read(source, _MAX_FRAME_BYTES)
             except BlockingIOError:
                 return
             due = time.monotonic() + direction.delay(frame)
-            self._number += 1
-            heapq.heappush(self._heap, (due, self._number, direction.target, frame))
+            self._sequence += 1
+            heapq.heappush(self._heap, (due, self._sequence, direction.target, frame))
 
-    def _let_go(self) -> None:
+    def _forward_due_frames(self) -> None:
         heap, report = self._heap, self._report
-        for _ in range(_BATCH_OUT):
+        for _ in range(_WRITE_BATCH):
             if not heap:
                 self._timer.stop()
                 return
@@ -181,13 +181,13 @@ class Relay:
             except OSError:
                 report.lost += 1
             report.frames += 1
-            report.late_sum += now - due
-            report.late_most = max(report.late_most, now - due)
+            report.total_lag += now - due
+            report.max_lag = max(report.max_lag, now - due)
         self._timer.set(heap[0][0]) if heap else self._timer.stop()
 
 
-class _Timer:
-    """The kernel's timer as a descriptor; epoll's own timeouts are whole milliseconds."""
+class _TimerFd:
+    """A timerfd wrapper, needed because epoll timeouts have only millisecond resolution."""
 
     _monotonic, _nonblocking, _absolute = 1, 0o4000, 1
 
@@ -196,20 +196,20 @@ class _Timer:
         self.descriptor: int = self._libc.timerfd_create(self._monotonic, self._nonblocking)
         if self.descriptor < 0:
             raise OSError(ctypes.get_errno(), "timerfd_create")
-        self._at = -1.0
+        self._deadline = -1.0
 
     def set(self, when: float) -> None:
-        if when != self._at:
-            self._at = when
+        if when != self._deadline:
+            self._deadline = when
             self._set(when)
 
     def stop(self) -> None:
-        if self._at >= 0:
-            self._at = -1.0
+        if self._deadline >= 0:
+            self._deadline = -1.0
             self._set(0.0)
 
     def clear(self) -> None:
-        self._at = -1.0
+        self._deadline = -1.0
         try:
             os.read(self.descriptor, 8)
         except BlockingIOError:
@@ -217,5 +217,5 @@ class _Timer:
 
     def _set(self, when: float) -> None:
         seconds = int(when)
-        setting = struct.pack("llll", 0, 0, seconds, int((when - seconds) * 1e9))
-        self._libc.timerfd_settime(self.descriptor, self._absolute, setting, None)
+        timer_spec = struct.pack("llll", 0, 0, seconds, int((when - seconds) * 1e9))
+        self._libc.timerfd_settime(self.descriptor, self._absolute, timer_spec, None)

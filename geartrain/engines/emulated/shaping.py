@@ -1,13 +1,12 @@
-"""Rates, by the kernel: a token bucket for a wire, classes of a hierarchical one where destinations differ.
+"""Limits bandwidth with Linux traffic control: TBF for a link, HTB classes if destinations differ.
 
-burst     at least one frame as the network stack hands it over, which is up to 64 KiB of packets in one piece;
-          the piece is kept to `PIECE` seconds of the rate, so that little is sent before the rate counts
-queue     `QUEUE` bytes (of a class: `QUEUE_PIECES` pieces), more than senders put into it: nothing is dropped, as
-          on a wire with flow control
-window    what one connection may have on its way to a host: `WINDOW` seconds of what comes to it, and of a round
-          trip. A sender faster than the wire to its receiver would fill the switch's queue for up to a second, and
-          acknowledgements of what the receiver itself sends wait in that queue: a ring over one slow wire among
-          fast ones then takes 10 to 20 % longer than its bytes do.
+burst     at least one GSO frame (up to 64 KiB). Frames are limited to `GSO_SECONDS` of the bandwidth, so that
+          little is sent before the limit takes effect.
+queue     `QUEUE_BYTES` (`QUEUE_FRAMES` frames for a class). This is more than senders enqueue, so nothing is
+          dropped, as on a link with flow control.
+window    a connection may have `WINDOW_SECONDS` plus one round trip of the receiver's bandwidth in flight.
+          Otherwise a fast sender would fill the switch's queue for up to a second and delay the ACKs of the
+          receiver's own traffic. A ring with one slow link then takes 10 to 20 % longer than expected.
 """
 
 from __future__ import annotations
@@ -18,104 +17,118 @@ from typing import Any
 
 from pyroute2 import IPRoute, NetlinkError
 
-from geartrain.engines.emulated.plan import ETHERNET_HEADER, TCP_HEADER, Way
+from geartrain.engines.emulated.network_plan import ETHERNET_HEADER, TCP_HEADER, ShapedPath
 from geartrain.perf.cluster.fault_schedule import LinkState
 
-PIECE = 1e-3  # chosen
-QUEUE = 32 << 20  # bytes; chosen
-WINDOW = 10e-3  # chosen: longer than a busy host leaves a process waiting
-LEAST_WINDOW = 65_536
-QUEUE_PIECES = 4000  # as a device's length of queue; chosen
-_LARGEST_PIECE = 65_536
-_ROOT = 0x10000
+GSO_SECONDS = 1e-3  # heuristic
+QUEUE_BYTES = 32 << 20  # heuristic
+WINDOW_SECONDS = 10e-3  # heuristic: longer than the scheduling delay on a busy host
+MIN_WINDOW_BYTES = 65_536
+QUEUE_FRAMES = 4000  # a device's transmit queue length (heuristic)
+_MAX_GSO_BYTES = 65_536
+_ROOT_HANDLE = 0x10000
 _IPV4 = 0x0800
 
 
-def piece(rate: float, mtu: int) -> int:
-    """Bytes that the network stack may hand over in one piece: two packets at least, 64 KiB at most."""
-    if math.isinf(rate):
-        return _LARGEST_PIECE
-    return int(min(max(rate * PIECE, 2 * mtu), _LARGEST_PIECE))
+def gso_bytes(bandwidth: float, mtu: int) -> int:
+    """Return the GSO frame size in bytes for `bandwidth` bytes/s: from two packets to 64 KiB."""
+    if math.isinf(bandwidth):
+        return _MAX_GSO_BYTES
+    return int(min(max(bandwidth * GSO_SECONDS, 2 * mtu), _MAX_GSO_BYTES))
 
 
-def burst(rate: float, mtu: int) -> int:
-    """Bytes that may leave at once: a piece with a header for each of its packets, and a little."""
-    packets = math.ceil(piece(rate, mtu) / (mtu - TCP_HEADER))
-    return piece(rate, mtu) + packets * (TCP_HEADER + ETHERNET_HEADER) + mtu
+def burst_bytes(bandwidth: float, mtu: int) -> int:
+    """Return the token bucket size in bytes: one GSO frame with all packet headers, plus one MTU."""
+    packets = math.ceil(gso_bytes(bandwidth, mtu) / (mtu - TCP_HEADER))
+    return gso_bytes(bandwidth, mtu) + packets * (TCP_HEADER + ETHERNET_HEADER) + mtu
 
 
-def window(rate: float, delay: float) -> int:
-    """Bytes of a receiver's buffer, of which the kernel gives half to data: for a rate in bytes per second."""
-    return max(round(2 * rate * (WINDOW + 2 * delay)), LEAST_WINDOW)
+def receive_buffer_bytes(bandwidth: float, delay: float) -> int:
+    """Return the TCP receive buffer size for `bandwidth` bytes/s. The kernel uses half for data."""
+    return max(round(2 * bandwidth * (WINDOW_SECONDS + 2 * delay)), MIN_WINDOW_BYTES)
 
 
-def shape(route: IPRoute, device: int, ways: Sequence[Way], mtu: int, by_kernel: bool) -> None:
-    """Hold what leaves a device to the rates of its ways.
+def limit_bandwidth(route: IPRoute, device: int, paths: Sequence[ShapedPath], mtu: int, use_netem: bool) -> None:
+    """Limit a device's outgoing traffic to the bandwidths of `paths`.
 
     Args:
-        by_kernel: netem will make the delays; a way that has one gets its queue from `delay_by_kernel`.
+        use_netem: Whether netem adds the delays. A delayed path then gets its queue from `add_netem_delay`.
     """
-    if len(ways) == 1 and not ways[0].nodes:
-        if math.isfinite(ways[0].rate):
-            rate = round(ways[0].rate)
-            route.tc("add", "tbf", device, handle=_ROOT, rate=rate, burst=burst(rate, mtu), limit=QUEUE)
+    if len(paths) == 1 and not paths[0].nodes:
+        if math.isfinite(paths[0].bandwidth):
+            bandwidth = round(paths[0].bandwidth)
+            route.tc(
+                "add",
+                "tbf",
+                device,
+                handle=_ROOT_HANDLE,
+                rate=bandwidth,
+                burst=burst_bytes(bandwidth, mtu),
+                limit=QUEUE_BYTES,
+            )
         return
-    route.tc("add", "htb", device, handle=_ROOT, default=0)
-    for number, way in enumerate(ways, 1):
-        rate = round(way.rate)
-        size = burst(rate, mtu)
-        route.tc("add-class", "htb", device, handle=_ROOT + number, parent=_ROOT, rate=rate, ceil=rate,
+    route.tc("add", "htb", device, handle=_ROOT_HANDLE, default=0)
+    for index, path in enumerate(paths, 1):
+        bandwidth = round(path.bandwidth)
+        size = burst_bytes(bandwidth, mtu)
+        route.tc("add-class", "htb", device, handle=_ROOT_HANDLE + index, parent=_ROOT_HANDLE, rate=bandwidth, ceil=bandwidth,
                  burst=size, cburst=size, quantum=mtu)  # fmt: skip
-        if not (by_kernel and way.latency > 0):
-            route.tc("add", "pfifo", device, handle=_leaf(number), parent=_ROOT + number, limit=QUEUE_PIECES)
-        for node in way.nodes:
+        if not (use_netem and path.latency > 0):
+            route.tc(
+                "add", "pfifo", device, handle=_leaf_handle(index), parent=_ROOT_HANDLE + index, limit=QUEUE_FRAMES
+            )
+        for node in path.nodes:
             keys = [f"{0x0A4D0000 | node << 8:#010x}/0xffffff00+16"]
-            route.tc("add-filter", "u32", device, parent=_ROOT, prio=1, protocol=_IPV4,
-                     target=_ROOT + number, keys=keys)  # fmt: skip
+            route.tc("add-filter", "u32", device, parent=_ROOT_HANDLE, prio=1, protocol=_IPV4,
+                     target=_ROOT_HANDLE + index, keys=keys)  # fmt: skip
 
 
-def delay_by_kernel(route: IPRoute, device: int, ways: Sequence[Way]) -> None:
-    """Hold back what leaves a device, by netem below its token buckets."""
-    for number, way in enumerate(ways, 1):
-        if way.latency > 0:
-            below = {"parent": _ROOT + number} if math.isfinite(way.rate) else {}
-            late = round(way.latency * 1e6)
-            route.tc("add", "netem", device, handle=_leaf(number), delay=late, limit=1_000_000, **below)
+def add_netem_delay(route: IPRoute, device: int, paths: Sequence[ShapedPath]) -> None:
+    """Delay a device's outgoing traffic with netem queues below its token buckets."""
+    for index, path in enumerate(paths, 1):
+        if path.latency > 0:
+            parent_args = {"parent": _ROOT_HANDLE + index} if math.isfinite(path.bandwidth) else {}
+            delay_us = round(path.latency * 1e6)
+            route.tc("add", "netem", device, handle=_leaf_handle(index), delay=delay_us, limit=1_000_000, **parent_args)
 
 
-def change(
-    route: IPRoute, device: int, ways: Sequence[Way], number: int, mtu: int, state: LinkState, by_kernel: bool
+def apply_link_state(
+    route: IPRoute, device: int, paths: Sequence[ShapedPath], index: int, mtu: int, state: LinkState, use_netem: bool
 ) -> None:
-    """Give one way out of a device another rate, or let it carry nothing: then every packet is dropped.
+    """Change the bandwidth of one outgoing path, or drop all its packets if the link is down.
 
     Args:
-        number: of the way among `ways`.
-        by_kernel: whether netem makes its delay; its queue is then the one that drops.
+        index: Index of the path in `paths`.
+        use_netem: Whether netem adds its delay, in which case netem drops the packets.
     """
-    way, alone = ways[number], len(ways) == 1 and not ways[0].nodes
-    rate = round(min(way.rate, state.rate * (mtu + ETHERNET_HEADER) / (mtu - TCP_HEADER)))
-    size = burst(rate, mtu)
-    if alone:
-        limit = 1 if state.down else QUEUE
-        route.tc("change", "tbf", device, handle=_ROOT, rate=rate, burst=size, limit=limit)
+    path, single_path = paths[index], len(paths) == 1 and not paths[0].nodes
+    bandwidth = round(min(path.bandwidth, state.bandwidth * (mtu + ETHERNET_HEADER) / (mtu - TCP_HEADER)))
+    size = burst_bytes(bandwidth, mtu)
+    if single_path:
+        limit = 1 if state.down else QUEUE_BYTES
+        route.tc("change", "tbf", device, handle=_ROOT_HANDLE, rate=bandwidth, burst=size, limit=limit)
     else:
-        route.tc("change-class", "htb", device, handle=_ROOT + number + 1, parent=_ROOT, rate=rate, ceil=rate,
+        route.tc("change-class", "htb", device, handle=_ROOT_HANDLE + index + 1, parent=_ROOT_HANDLE, rate=bandwidth, ceil=bandwidth,
                  burst=size, cburst=size, quantum=mtu)  # fmt: skip
-    if by_kernel and way.latency > 0:
-        late = {"delay": round(way.latency * 1e6), "limit": 1_000_000, "loss": 100 if state.down else 0}
-        route.tc("change", "netem", device, handle=_leaf(number + 1), parent=_ROOT + number + 1, **late)
-    elif not alone:
-        limit = 0 if state.down else QUEUE_PIECES
-        route.tc("change", "pfifo", device, handle=_leaf(number + 1), parent=_ROOT + number + 1, limit=limit)
+    if use_netem and path.latency > 0:
+        netem_args = {"delay": round(path.latency * 1e6), "limit": 1_000_000, "loss": 100 if state.down else 0}
+        route.tc(
+            "change", "netem", device, handle=_leaf_handle(index + 1), parent=_ROOT_HANDLE + index + 1, **netem_args
+        )
+    elif not single_path:
+        limit = 0 if state.down else QUEUE_FRAMES
+        route.tc(
+            "change", "pfifo", device, handle=_leaf_handle(index + 1), parent=_ROOT_HANDLE + index + 1, limit=limit
+        )
 
 
-def _leaf(number: int) -> int:
-    """The handle of the queue of a way, counted from one."""
-    return (0x200 + number) << 16
+def _leaf_handle(index: int) -> int:
+    """Return the qdisc handle of the path with this 1-based index."""
+    return (0x200 + index) << 16
 
 
 def has_netem(route: IPRoute, device: int) -> bool:
-    """Whether this kernel has netem: it is put on a device without a queue of its own, and taken off again."""
+    """Return whether the kernel supports netem, by briefly adding it to a device without a qdisc."""
     try:
         route.tc("add", "netem", device, handle=0x2000000, delay=1000)
     except NetlinkError:
@@ -124,13 +137,13 @@ def has_netem(route: IPRoute, device: int) -> bool:
     return True
 
 
-def carried(route: IPRoute, device: int, ways: Sequence[Way]) -> dict[str, tuple[int, int]]:
-    """Link -> (bytes, packets) that a device's shapers have let through, headers of all packets included."""
-    if len(ways) == 1 and not ways[0].nodes:
-        found = [_counts(q) for q in route.get_qdiscs() if q["index"] == device and q["handle"] == _ROOT]
-        return {ways[0].link: found[0]} if found and ways[0].link else {}
+def read_traffic(route: IPRoute, device: int, paths: Sequence[ShapedPath]) -> dict[str, tuple[int, int]]:
+    """Return (bytes, packets) sent through a device's shapers, by link, including all headers."""
+    if len(paths) == 1 and not paths[0].nodes:
+        counts = [_counts(q) for q in route.get_qdiscs() if q["index"] == device and q["handle"] == _ROOT_HANDLE]
+        return {paths[0].link: counts[0]} if counts and paths[0].link else {}
     classes = {entry["handle"]: _counts(entry) for entry in route.get_classes(device)}
-    return {way.link: classes.get(_ROOT + number, (0, 0)) for number, way in enumerate(ways, 1)}
+    return {path.link: classes.get(_ROOT_HANDLE + index, (0, 0)) for index, path in enumerate(paths, 1)}
 
 
 def _counts(entry: Any) -> tuple[int, int]:

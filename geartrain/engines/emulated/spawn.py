@@ -1,9 +1,9 @@
-"""How the processes of an emulated run come to be: forked from the station, or by a torchrun in each namespace.
+"""Starts the processes of an emulated run, by forking or with one torchrun per namespace.
 
-fork        ranks are forked into their namespaces and find the variables that torchrun would give them, and a
-            store at the address of the first rank's node; eight nodes begin in a second
-torchrun    a torchrun in each namespace, which meet by torchrun's own rendezvous over the emulated wires; every
-            rank is then a Python process of its own that loads PyTorch, which takes ten times as long
+fork        the supervisor forks ranks into their namespaces, with torchrun's environment variables and a store
+            on the first rank's node; eight nodes start in a second
+torchrun    one torchrun per namespace, with rendezvous over the emulated links; each rank is a new Python
+            process that loads PyTorch, which takes ten times as long
 """
 
 from __future__ import annotations
@@ -26,31 +26,31 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.run import parse_args, run
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated.client import Network, spawn_setting
-from geartrain.engines.emulated.messages import Child
+from geartrain.engines.emulated.client import NetworkHandle, spawn_preparation_data
+from geartrain.engines.emulated.messages import ChildSpec
 from geartrain.engines.emulated.rank import serve_store
-from geartrain.engines.launch.local import GRACE
-from geartrain.engines.launch.rank_process import Job, run_rank
+from geartrain.engines.launch.local import GRACE_PERIOD
+from geartrain.engines.launch.rank_process import RankJob, run_rank
 from geartrain.perf.cluster.placement import Placement
 
-Start = Literal["fork", "torchrun"]
+StartMethod = Literal["fork", "torchrun"]
 
 _FIRST_PORT, _NUM_PORTS = 20_000, 10_000
 JOB_FILE = "job"
-"""In the folder of a run: what a rank that is a process of its own is to do."""
+"""Name of the file in the run folder that holds the pickled job for ranks started by torchrun."""
 
 _port = 0
 
 
 def _next_port() -> int:
-    """The network is ours, but connections of the run before may linger in it."""
+    """Return a fresh port, since connections of the previous run may linger in a reused network."""
     global _port
     _port = (_port + 1) % _NUM_PORTS
     return _FIRST_PORT + _port
 
 
-def check_start(placement: Placement, start: Start) -> None:
-    """ConfigurationError where torchrun could not be used as asked."""
+def check_start_method(placement: Placement, start: StartMethod) -> None:
+    """Raise `ConfigurationError` if torchrun is requested with more than one rank per node."""
     if start == "torchrun" and len(set(placement.nodes)) < placement.num_ranks:
         raise ConfigurationError(
             "with start='torchrun' every rank has a node of its own: the devices of a node have namespaces of their "
@@ -59,37 +59,37 @@ def check_start(placement: Placement, start: Start) -> None:
 
 
 def make_children(
-    network: Network, placement: Placement, job: Job, prefix_output: bool, start: Start
-) -> Iterator[Child]:
-    """The processes of a run. With a prefix, each rank has two outputs of its own."""
-    places, port = network.plan.places, _next_port()
-    master = network.info.addresses[places[0]]
+    network: NetworkHandle, placement: Placement, job: RankJob, prefix_output: bool, start: StartMethod
+) -> Iterator[ChildSpec]:
+    """Yield the processes of a run. With `prefix_output`, each rank has its own stdout and stderr."""
+    host_by_rank, port = network.plan.host_by_rank, _next_port()
+    master = network.info.addresses[host_by_rank[0]]
     if start == "torchrun":
-        Path(job.folder, JOB_FILE).write_bytes(pickle.dumps((spawn_setting(), job)))
+        Path(job.folder, JOB_FILE).write_bytes(pickle.dumps((spawn_preparation_data(), job)))
     else:
-        yield Child(places[0], {}, pickle.dumps(partial(serve_store, master, port)), helps=True)
-    for rank, host in enumerate(places):
+        yield ChildSpec(host_by_rank[0], {}, pickle.dumps(partial(serve_store, master, port)), auxiliary=True)
+    for rank, host in enumerate(host_by_rank):
         output = (2 * rank, 2 * rank + 1) if prefix_output else (0, 1)
         if start == "torchrun":
             address = network.info.addresses[host]
-            agent = Agent(job, rank, master, port, address, network.info.interfaces[host], tuple(sys.path))
-            yield Child(host, {}, pickle.dumps(agent.run), output)
+            agent = TorchrunAgent(job, rank, master, port, address, network.info.interfaces[host], tuple(sys.path))
+            yield ChildSpec(host, {}, pickle.dumps(agent.run), output)
         else:
-            told = {**_told(placement, rank), "MASTER_ADDR": master, "MASTER_PORT": port}
-            environ = {name: str(value) for name, value in told.items()}
+            variables = {**_torchrun_environment(placement, rank), "MASTER_ADDR": master, "MASTER_PORT": port}
+            environ = {name: str(value) for name, value in variables.items()}
             environ["TORCHELASTIC_RUN_ID"] = Path(job.folder).name
-            yield Child(host, environ, pickle.dumps(partial(run_rank, job)), output)
+            yield ChildSpec(host, environ, pickle.dumps(partial(run_rank, job)), output)
 
 
-def _told(placement: Placement, rank: int) -> dict[str, Any]:
-    """What torchrun tells a rank."""
+def _torchrun_environment(placement: Placement, rank: int) -> dict[str, Any]:
+    """Return the environment variables that torchrun would set for `rank`."""
     nodes = list(dict.fromkeys(placement.nodes))
-    mates = [other for other, node in enumerate(placement.nodes) if node == placement.node(rank)]
+    node_ranks = [other for other, node in enumerate(placement.nodes) if node == placement.node(rank)]
     return {
         "RANK": rank,
-        "LOCAL_RANK": mates.index(rank),
+        "LOCAL_RANK": node_ranks.index(rank),
         "WORLD_SIZE": placement.num_ranks,
-        "LOCAL_WORLD_SIZE": len(mates),
+        "LOCAL_WORLD_SIZE": len(node_ranks),
         "GROUP_RANK": nodes.index(placement.node(rank)),
         "GROUP_WORLD_SIZE": len(nodes),
         "ROLE_RANK": rank,
@@ -102,16 +102,16 @@ def _told(placement: Placement, rank: int) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class Agent:
-    """A torchrun on one node, with one rank.
+class TorchrunAgent:
+    """Runs torchrun with a single rank on one node.
 
     Attributes:
-        master, port: where torchruns meet.
-        address, interface: of this node.
-        path: of the parent's modules.
+        master, port: The rendezvous endpoint.
+        address, interface: This node's IP address and network interface.
+        path: The parent's `sys.path`.
     """
 
-    job: Job
+    job: RankJob
     rank: int
     master: str
     port: int
@@ -120,11 +120,11 @@ class Agent:
     path: tuple[str, ...]
 
     def run(self) -> NoReturn:
-        """Ends as its rank did."""
-        logging.disable(logging.CRITICAL)  # what it would say of a failed rank, `RankFailed` says
-        # The mark of the run is in the environment that this process has got from the station.
-        ours = {"PYTHONPATH": os.pathsep.join(filter(None, self.path)), "GLOO_SOCKET_IFNAME": self.interface}
-        os.environ.update({**self.job.environ, **ours})
+        """Run torchrun and exit with the rank's exit status."""
+        logging.disable(logging.CRITICAL)  # `RankFailed` already reports a failed rank
+        # The run ID is in the environment inherited from the supervisor.
+        overrides = {"PYTHONPATH": os.pathsep.join(filter(None, self.path)), "GLOO_SOCKET_IFNAME": self.interface}
+        os.environ.update({**self.job.environ, **overrides})
         options = {
             "nnodes": len(self.job.roles),
             "node-rank": self.rank,
@@ -136,17 +136,17 @@ class Agent:
             "max-restarts": 0,
             "monitor-interval": 0.05,
         }
-        words = [f"--{name}={value}" for name, value in options.items()]
+        argv = [f"--{name}={value}" for name, value in options.items()]
         try:
-            run(parse_args([*words, "-m", "geartrain.engines.launch.rank_main", str(Path(self.job.folder, JOB_FILE))]))
+            run(parse_args([*argv, "-m", "geartrain.engines.launch.rank_main", str(Path(self.job.folder, JOB_FILE))]))
         except ChildFailedError as error:
-            _end_as(error.failures[self.rank].exitcode if self.rank in error.failures else 1)
+            _exit_with_status(error.failures[self.rank].exitcode if self.rank in error.failures else 1)
         except SignalException as error:
-            _end_as(-error.sigval)
+            _exit_with_status(-error.sigval)
         os._exit(0)
 
 
-def _end_as(status: int) -> NoReturn:
+def _exit_with_status(status: int) -> NoReturn:
     if status < 0:
         if -status != signal.SIGKILL:
             signal.signal(-status, signal.SIG_DFL)
@@ -156,8 +156,8 @@ def _end_as(status: int) -> NoReturn:
 
 
 @contextmanager
-def outputs(num_ranks: int, prefix: bool) -> Iterator[list[int]]:
-    """Descriptors that ranks write to: our own, or for each rank two pipes whose lines get its number in front."""
+def output_descriptors(num_ranks: int, prefix: bool) -> Iterator[list[int]]:
+    """Yield the ranks' output descriptors: stdout and stderr, or two line-prefixing pipes per rank."""
     if not prefix:
         yield [1, 2]
         return
@@ -177,7 +177,7 @@ def outputs(num_ranks: int, prefix: bool) -> Iterator[list[int]]:
         for writer in writers:
             os.close(writer)
         for thread in threads:
-            thread.join(GRACE)
+            thread.join(GRACE_PERIOD)
 
 
 def _copy_lines(read: int, stream: int, prefix: bytes) -> None:

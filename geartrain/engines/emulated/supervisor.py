@@ -1,9 +1,9 @@
-"""The station: a process with one thread that owns the emulated networks and forks the processes inside them.
+"""A single-threaded supervisor process that owns the emulated networks and forks ranks into them.
 
-It is started once by each program that emulates (`geartrain.engines.emulated.client`), loads what ranks need, keeps the networks it
-has built, and forks every rank from itself, so that a run on eight nodes begins in a fraction of a second. When the
-program that started it ends, however it ends, the station ends everything and itself; when the station is killed, the
-kernel kills what it has forked. Networks need no removal: they go with the processes that hold them.
+Each emulating program starts it once (see `client`). It preloads the modules that ranks need, caches its networks and
+forks every rank, so a run on eight nodes starts in under a second. When its parent exits for any reason, the supervisor
+kills its children and exits. If the supervisor is killed, the kernel kills its children. Networks disappear with the
+processes that hold them.
 
 Run as `python -m geartrain.engines.emulated.supervisor DESCRIPTOR PARENT RUN`.
 """
@@ -29,34 +29,42 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated import begin
-from geartrain.engines.emulated.counters import HostCounter
-from geartrain.engines.emulated.messages import Child, Ended, Load, Prepare, Refused, Run, Stop
-from geartrain.engines.emulated.namespaces import adopt_orphans, die_with_parent, enter_own_network, quiet_network
-from geartrain.engines.emulated.network import RELAYS, Network
-from geartrain.engines.emulated.plan import Plan
-from geartrain.engines.emulated.planned import PlannedLinks
-from geartrain.engines.launch.cleanup import Process, end_processes, note, remove_run_folders
+from geartrain.engines.emulated import start_signal
+from geartrain.engines.emulated.counters import CpuUsageCounter
+from geartrain.engines.emulated.link_faults import EmulatedLinkFaults
+from geartrain.engines.emulated.messages import (
+    BuildNetworkRequest,
+    ChildrenResult,
+    ChildSpec,
+    ErrorReply,
+    PreloadRequest,
+    RunChildrenRequest,
+    StopChildrenRequest,
+)
+from geartrain.engines.emulated.namespaces import adopt_orphans, configure_current_netns, die_with_parent, unshare_netns
+from geartrain.engines.emulated.network import RELAY_PIDS, EmulatedNetwork
+from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.engines.launch.cleanup import ProcessIdentity, kill_run_processes, register_run, remove_run_folders
 
-_MOST_NETWORKS = 8  # kept at once; chosen
+_MAX_CACHED_NETWORKS = 8  # heuristic
 
 
-class Station:
-    """The loop of the station's process.
+class Supervisor:
+    """Request loop of the process that owns the emulated networks.
 
     Args:
-        control: to the program that started it.
-        parent: its process.
-        run: id of all that is made here.
+        control: Connection to the client.
+        parent: Process ID of the client.
+        run_id: ID that tags everything the supervisor creates.
     """
 
-    def __init__(self, control: Connection, parent: int, run: str) -> None:
-        self._control, self._parent, self._run = control, os.pidfd_open(parent), run
-        self._networks: dict[Plan, Network] = {}
-        self._number = 0
+    def __init__(self, control: Connection, parent: int, run_id: str) -> None:
+        self._control, self._parent, self._run_id = control, os.pidfd_open(parent), run_id
+        self._networks: dict[NetworkPlan, EmulatedNetwork] = {}
+        self._num_built = 0
 
     def serve(self) -> None:
-        """Until the parent has ended or closed its end."""
+        """Serve requests until the client exits or closes the connection."""
         while True:
             watched: list[Any] = [self._control, self._parent]
             ready, _, _ = select.select(watched, [], [])
@@ -67,154 +75,164 @@ class Station:
             except (EOFError, OSError):
                 return
             try:
-                answer = self._answer(request)
-            except _ParentEnded:
+                reply = self._handle_request(request)
+            except _ParentExited:
                 return
             except Exception as error:
-                answer = Refused(_sendable(error))
-            self._control.send(answer)
+                reply = ErrorReply(_to_picklable_error(error))
+            self._control.send(reply)
 
-    def _answer(self, request: object) -> object:
+    def _handle_request(self, request: object) -> object:
         match request:
-            case Load(modules):
+            case PreloadRequest(modules):
                 for module in modules:
                     importlib.import_module(module)
                 gc.collect()
                 gc.freeze()  # what is loaded lives as long as the ranks do
                 return None
-            case Prepare(plan):
-                return self._network(plan).info
-            case Run():
-                return _Running(self._control, self._parent, self._run, self._network(request.plan), request).ended()
-            case Stop():
+            case BuildNetworkRequest(plan):
+                return self._get_network(plan).info
+            case RunChildrenRequest():
+                return _SupervisedRun(
+                    self._control, self._parent, self._run_id, self._get_network(request.plan), request
+                ).run()
+            case StopChildrenRequest():
                 return None
-        raise TypeError(f"the station does not know {request!r}")
+        raise TypeError(f"the supervisor does not know {request!r}")
 
-    def _network(self, plan: Plan) -> Network:
+    def _get_network(self, plan: NetworkPlan) -> EmulatedNetwork:
         network = self._networks.pop(plan, None)
         if network is None:
-            if len(self._networks) >= _MOST_NETWORKS:
+            if len(self._networks) >= _MAX_CACHED_NETWORKS:
                 self._networks.pop(next(iter(self._networks))).close()
-            self._number += 1
-            network = Network(plan, f"{self._run[:4]}{self._number:x}")
-        self._networks[plan] = network  # the one used last is the last to go
+            self._num_built += 1
+            network = EmulatedNetwork(plan, f"{self._run_id[:4]}{self._num_built:x}")
+        self._networks[plan] = network  # reinsert for LRU eviction
         return network
 
 
-class _ParentEnded(Exception):
-    """Whoever wanted the answer is gone."""
+class _ParentExited(Exception):
+    """Raised when the client exits while a request is in progress."""
 
 
-class _Running:
-    """One run: forks its processes and waits for their ends."""
+class _SupervisedRun:
+    """Forks the processes of one run and waits for them to exit."""
 
-    def __init__(self, control: Connection, parent: int, run: str, network: Network, request: Run) -> None:
-        self._control, self._parent, self._run, self._network, self._request = control, parent, run, network, request
+    def __init__(
+        self, control: Connection, parent: int, run_id: str, network: EmulatedNetwork, request: RunChildrenRequest
+    ) -> None:
+        self._control, self._parent, self._run_id, self._network, self._request = (
+            control,
+            parent,
+            run_id,
+            network,
+            request,
+        )
         self._failed: dict[int, int] = {}
-        self._before: dict[str, tuple[int, int]] = {}
+        self._start_traffic: dict[str, tuple[int, int]] = {}
         self._kill_at: float | None = None
         self._helpers: list[int] = []
         self._ranks: dict[int, tuple[int, int]] = {}  # process descriptor -> (index, pid)
-        self._planned = PlannedLinks(request.timetable, network.set_link, request.plan.links)
+        self._link_faults = EmulatedLinkFaults(request.fault_schedule, network.set_link, request.plan.links)
 
-    def ended(self) -> Ended:
-        """Run to the end."""
+    def run(self) -> ChildrenResult:
+        """Run all processes to completion and return their statuses and traffic."""
         descriptors = self._receive_descriptors()
         self._network.relay_report()
-        self._before, self._host = self._network.carried(), HostCounter()
-        begun, theirs = socket.socketpair()
+        self._start_traffic, self._cpu_usage = self._network.link_traffic(), CpuUsageCounter()
+        start_socket, child_socket = socket.socketpair()
         try:
             for index, child in enumerate(self._request.children):
-                pid = self._fork(child, descriptors, theirs)
-                if child.helps:
+                pid = self._fork(child, descriptors, child_socket)
+                if child.auxiliary:
                     self._helpers.append(pid)
                 else:
                     self._ranks[os.pidfd_open(pid)] = (index, pid)
-            theirs.close()
+            child_socket.close()
             for descriptor in descriptors:
                 os.close(descriptor)
             while self._ranks:
-                self._wait(begun)
-            (seconds, busy), after = self._host.read(), self._network.carried()
+                self._wait(start_socket)
+            (seconds, busy), after = self._cpu_usage.read(), self._network.link_traffic()
         finally:
-            begun.close()
-            self._end_all()
-            self._planned.end()
-        carried = {
-            link: (count - self._before[link][0], packets - self._before[link][1])
+            start_socket.close()
+            self._kill_all()
+            self._link_faults.restore_links()
+        traffic = {
+            link: (count - self._start_traffic[link][0], packets - self._start_traffic[link][1])
             for link, (count, packets) in after.items()
         }
-        return Ended(self._failed, carried, self._network.relay_report(), seconds, busy)
+        return ChildrenResult(self._failed, traffic, self._network.relay_report(), seconds, busy)
 
     def _receive_descriptors(self) -> list[int]:
         with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
             _, descriptors, _, _ = socket.recv_fds(channel, 1, self._request.num_descriptors)
         return list(descriptors)
 
-    def _fork(self, child: Child, descriptors: list[int], begun: socket.socket) -> int:
-        station = os.getpid()
+    def _fork(self, child: ChildSpec, descriptors: list[int], start_socket: socket.socket) -> int:
+        supervisor_pid = os.getpid()
         pid = os.fork()
         if pid == 0:
             try:
-                die_with_parent(station)
-                self._become(child, descriptors, begun)
+                die_with_parent(supervisor_pid)
+                self._run_child(child, descriptors, start_socket)
             except BaseException:
                 traceback.print_exc()
                 os._exit(1)
         return pid
 
-    def _become(self, child: Child, descriptors: list[int], begun: socket.socket) -> NoReturn:
+    def _run_child(self, child: ChildSpec, descriptors: list[int], start_socket: socket.socket) -> NoReturn:
         self._network.enter(child.host)
-        for number, which in enumerate(child.output, 1):
-            os.dup2(descriptors[which], number)
-        for held in {*descriptors, *self._network.descriptors(), self._control.fileno(), self._parent, *self._ranks}:
-            os.close(held)
+        for target_fd, index in enumerate(child.output, 1):
+            os.dup2(descriptors[index], target_fd)
+        for fd in {*descriptors, *self._network.descriptors(), self._control.fileno(), self._parent, *self._ranks}:
+            os.close(fd)
         os.environ.update(child.environ)
-        begin.channel = begun
-        spawn.prepare(dict(self._request.setting))
+        start_signal.channel = start_socket
+        spawn.prepare(dict(self._request.preparation_data))
         call: Callable[[], object] = pickle.loads(child.call)
         call()
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
         os._exit(0)
 
-    def _wait(self, begun: socket.socket) -> None:
-        until = min(self._planned.due, math.inf if self._kill_at is None else self._kill_at)
+    def _wait(self, start_socket: socket.socket) -> None:
+        until = min(self._link_faults.next_change_time, math.inf if self._kill_at is None else self._kill_at)
         timeout = None if until == math.inf else max(0.0, until - time.monotonic())
         watched: list[Any] = [*self._ranks, self._parent, self._control]
-        if begun.fileno() >= 0:
-            watched.append(begun)
+        if start_socket.fileno() >= 0:
+            watched.append(start_socket)
         ready, _, _ = select.select(watched, [], [], timeout)
         if self._parent in ready:
-            raise _ParentEnded
-        if begun in ready:
-            self._note_begin(begun)
+            raise _ParentExited
+        if start_socket in ready:
+            self._on_program_start(start_socket)
         if self._control in ready:
-            self._obey()
+            self._handle_stop_request()
         for descriptor in ready:
             if isinstance(descriptor, int) and descriptor in self._ranks:
                 self._reap(descriptor)
-        self._planned.advance(time.monotonic())
+        self._link_faults.advance(time.monotonic())
         if self._failed and self._kill_at is None:
             self._stop()
         if self._kill_at is not None and time.monotonic() >= self._kill_at:
             self._signal(signal.SIGKILL)
             self._kill_at = time.monotonic() + self._request.grace
 
-    def _note_begin(self, begun: socket.socket) -> None:
-        """All ranks are there: what was sent until now was the engine's."""
-        if begun.recv(1):
-            self._planned.begin(time.monotonic())
-            self._before, self._host = self._network.carried(), HostCounter()
-            begun.send(b"!")
+    def _on_program_start(self, start_socket: socket.socket) -> None:
+        """Start the fault schedule and reset the counters, so that setup traffic is excluded."""
+        if start_socket.recv(1):
+            self._link_faults.begin(time.monotonic())
+            self._start_traffic, self._cpu_usage = self._network.link_traffic(), CpuUsageCounter()
+            start_socket.send(b"!")
         else:
-            begun.close()
+            start_socket.close()
 
-    def _obey(self) -> None:
+    def _handle_stop_request(self) -> None:
         try:
             self._control.recv()
         except (EOFError, OSError):
-            raise _ParentEnded from None
+            raise _ParentExited from None
         if self._kill_at is None:
             self._stop()
 
@@ -229,13 +247,13 @@ class _Running:
         self._signal(signal.SIGTERM)
         self._kill_at = time.monotonic() + self._request.grace
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _signal(self, signum: signal.Signals) -> None:
         for _, pid in self._ranks.values():
             with suppress(ProcessLookupError):
-                os.kill(pid, number)
+                os.kill(pid, signum)
 
-    def _end_all(self) -> None:
-        """Helpers, what ranks started and left behind, and on the way out of an error the ranks themselves."""
+    def _kill_all(self) -> None:
+        """Kill auxiliary processes, orphans and, after an error, the ranks themselves."""
         self._signal(signal.SIGKILL)
         for pid in (*self._helpers, *(pid for _, pid in self._ranks.values())):
             with suppress(ProcessLookupError):
@@ -244,20 +262,20 @@ class _Running:
         for descriptor in self._ranks:
             os.close(descriptor)
         self._ranks.clear()
-        while left := _children() - RELAYS:  # the children of those that end come here, too
-            for pid in left:
+        while orphans := _child_pids() - RELAY_PIDS:  # killing an orphan reparents its children here
+            for pid in orphans:
                 with suppress(ProcessLookupError, ChildProcessError):
                     os.kill(pid, signal.SIGKILL)
                     os.waitpid(pid, 0)
 
 
-def _children() -> set[int]:
-    with suppress(OSError):  # not every kernel tells
+def _child_pids() -> set[int]:
+    with suppress(OSError):  # not every kernel provides this file
         return {int(text) for text in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()}
     return set()
 
 
-def _sendable(error: Exception) -> BaseException:
+def _to_picklable_error(error: Exception) -> BaseException:
     try:
         pickle.loads(pickle.dumps(error))
     except Exception:
@@ -268,23 +286,23 @@ def _sendable(error: Exception) -> BaseException:
 
 
 def main() -> None:
-    """Entry point; see the module."""
-    control, parent, run = Connection(int(sys.argv[1])), int(sys.argv[2]), sys.argv[3]
-    word = note(run, parent)
+    """Run the supervisor process with the arguments DESCRIPTOR PARENT RUN."""
+    control, parent, run_id = Connection(int(sys.argv[1])), int(sys.argv[2]), sys.argv[3]
+    marker_file = register_run(run_id, parent)
     try:
         try:
-            right = enter_own_network()
-            quiet_network()
+            privilege = unshare_netns()
+            configure_current_netns()
         except Exception as error:
-            control.send(Refused(_sendable(error)))
+            control.send(ErrorReply(_to_picklable_error(error)))
             return
         adopt_orphans()
-        control.send(right)
-        Station(control, parent, run).serve()
+        control.send(privilege)
+        Supervisor(control, parent, run_id).serve()
     finally:
-        end_processes(run, spare=os.getpid())
-        word.unlink(missing_ok=True)
-        if Process.of(parent) is None:
+        kill_run_processes(run_id, except_pid=os.getpid())
+        marker_file.unlink(missing_ok=True)
+        if ProcessIdentity.from_pid(parent) is None:
             remove_run_folders(parent)
         os._exit(0)
 

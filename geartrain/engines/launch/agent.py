@@ -1,4 +1,4 @@
-"""torchrun's agent: it starts the ranks of a run on this host, and all of them again when one has failed."""
+"""The torchelastic agent that starts local ranks and restarts all of them after a failure."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from typing import Any
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 
-from geartrain.common.torch_compat import kill_after
-from geartrain.engines.launch.loopback import HOST, Rendezvous
-from geartrain.engines.launch.rank_process import end_group
+from geartrain.common.torch_compat import set_torchrun_kill_timeout
+from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LocalRendezvous
+from geartrain.engines.launch.rank_process import kill_process_group
 
-BeginsAgain = Callable[[dict[int, int]], None]
-"""Is given the exit status of the ranks that failed, when all have ended and none has begun again."""
+RestartCallback = Callable[[dict[int, int]], None]
+"""Called with the exit codes of the failed ranks, after all ranks exit and before they restart."""
 
 
-class Agent(LocalElasticAgent):
-    """An agent of one run.
+class LocalRunAgent(LocalElasticAgent):
+    """Elastic agent for one run on this host.
 
     Args:
-        run_id: of the run.
-        entry, job: `entry(job)` is what each rank does.
-        num_ranks, max_restarts: as torchrun's options.
-        begins_again: see `BeginsAgain`.
-        grace: seconds for ranks that are asked to end; PyTorch gives them half a minute.
-        options: of PyTorch's class.
+        run_id: Identifier of the run.
+        entry, job: Each rank calls `entry(job)`.
+        num_ranks, max_restarts: As in torchrun.
+        on_restart: Called before each restart.
+        grace: Seconds that ranks get to exit, instead of PyTorch's 30.
+        options: Passed to `LocalElasticAgent`.
 
     Attributes:
-        failed: exit status of the ranks that were seen to fail, which PyTorch's agent forgets when it begins again.
+        failed: Exit codes by failed rank, which PyTorch's agent discards on restart.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Agent(LocalElasticAgent):
         *,
         num_ranks: int,
         max_restarts: int,
-        begins_again: BeginsAgain,
+        on_restart: RestartCallback,
         grace: int,
         **options: Any,
     ) -> None:
@@ -49,31 +49,31 @@ class Agent(LocalElasticAgent):
             local_world_size=num_ranks,
             entrypoint=entry,
             args=(job,),
-            rdzv_handler=Rendezvous(run_id, self._meet),
+            rdzv_handler=LocalRendezvous(run_id, self._before_rendezvous),
             max_restarts=max_restarts,
             monitor_interval=0.05,
-            local_addr=HOST,
+            local_addr=LOOPBACK_ADDRESS,
         )
         super().__init__(spec, start_method="forkserver", **options)
         self.failed: dict[int, int] = {}
         self._grace = grace
         self._started: dict[int, int] = {}
-        self._begins_again = begins_again
+        self._on_restart = on_restart
 
-    def _meet(self) -> None:
+    def _before_rendezvous(self) -> None:
         if self.failed:
-            self._begins_again(self.failed)
+            self._on_restart(self.failed)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         self.clean()
         self._started = super()._start_workers(worker_group)
-        kill_after(self._grace, self._pcontext)
+        set_torchrun_kill_timeout(self._grace, self._pcontext)
         return self._started
 
     def clean(self) -> None:
-        """End what the ranks, which have ended, have left behind."""
+        """Kill any child processes left by ranks that have exited."""
         for process in self._started.values():
-            end_group(process)
+            kill_process_group(process)
 
     def _shutdown(self, death_sig: signal.Signals = signal.SIGTERM, timeout: int = 30) -> None:
         if self._pcontext:

@@ -1,4 +1,4 @@
-"""What counts of a run whose ranks began again: of each attempt what was saved, why it ended, what was lost."""
+"""Restart bookkeeping: the saved progress, failure reason and lost work of each attempt."""
 
 from __future__ import annotations
 
@@ -12,145 +12,155 @@ from pathlib import Path
 from pickle import UnpicklingError
 
 from geartrain.common.errors import RunError
-from geartrain.engines.launch.outcome import Outcome
-from geartrain.engines.launch.rank_process import CLOCK, Job, make_steps, read_endings, read_steps
-from geartrain.engines.launch.resume import BEGUN, SAVED, Begun
+from geartrain.engines.launch.outcome import LaunchOutcome
+from geartrain.engines.launch.rank_process import CLOCK_FILE, RankJob, create_steps_file, read_exit_reports, read_steps
+from geartrain.engines.launch.resume import ATTEMPT_START_FILE, LAST_SAVE_FILE, AttemptStart
 from geartrain.engines.launch.watchdog.watchdog import Watchdog
-from geartrain.perf.trace.generations import Generation, joined_generations
-from geartrain.perf.trace.joining import read_part
+from geartrain.perf.trace.generations import Generation, merge_generations
 from geartrain.perf.trace.log import RankLog, Restart, RunRecord
-from geartrain.training.checkpoint.files import LOG
+from geartrain.perf.trace.log_segments import load_log_segment
+from geartrain.training.checkpoint.files import LOG_DIR
 
 
 @dataclass(frozen=True)
 class _Attempt:
-    """An attempt that ended, on the run's clock.
+    """A finished attempt, with times on the run's clock.
 
     Attributes:
-        begun: None where no program began.
-        saved: when a script last saved something.
-        left: all ranks saved and left together, so nothing was lost.
+        start: None if the program never started.
+        last_save_time: Time at which a script last saved.
+        exited_cleanly: Whether all ranks checkpointed and exited together, losing no work.
     """
 
     record: RunRecord
-    begun: Begun | None
-    ended: float
-    saved: float
-    left: bool
-    why: str
+    start: AttemptStart | None
+    end_time: float
+    last_save_time: float
+    exited_cleanly: bool
+    reason: str
 
 
-class Attempts:
-    """The attempts of one run.
+class RestartTracker:
+    """Tracks a run's attempts across restarts and merges their records.
 
     Args:
-        job: what its ranks get.
-        outcome: of the attempt that runs; is read and emptied between two.
-        watchdog: looks after it.
-        most: how often ranks may begin again.
+        job: Job passed to each rank.
+        outcome: Outcome of the current attempt, reset at each restart.
+        watchdog: Watchdog of the run.
+        max_restarts: Maximum number of restarts.
     """
 
-    def __init__(self, job: Job, outcome: Outcome, watchdog: Watchdog, most: int) -> None:
-        self._job, self._outcome, self._watchdog, self.most = job, outcome, watchdog, most
-        self._ended: list[_Attempt] = []
+    def __init__(self, job: RankJob, outcome: LaunchOutcome, watchdog: Watchdog, max_restarts: int) -> None:
+        self._job, self._outcome, self._watchdog, self.max_restarts = job, outcome, watchdog, max_restarts
+        self._past_attempts: list[_Attempt] = []
 
     @property
     def restarts(self) -> int:
-        """How often ranks have begun again."""
-        return len(self._ended)
+        """Number of restarts so far."""
+        return len(self._past_attempts)
 
-    def begin_again(self, failed: Mapping[int, int]) -> None:
-        """All ranks have ended: keep what they left, and make room for those that begin again.
+    def prepare_restart(self, failed: Mapping[int, int]) -> None:
+        """Record the finished attempt and reset the run folder. Call after all ranks have exited.
 
         Args:
-            failed: as in `Outcome`.
+            failed: Exit codes by failed rank.
         """
         outcome, folder, now = self._outcome, Path(self._job.folder), time.monotonic()
         outcome.failed = dict(failed)
-        self.look()
-        record, why = _came_to(outcome)
-        begun, ended = _begun(folder), now - float(_read(folder / CLOCK) or self._job.origin)
-        left = any(isinstance(result, dict) and result.get("left") for result in record.results)
-        saved = float(_read(folder / SAVED) or 0.0)
-        self._ended.append(_Attempt(_completed(record, begun, outcome), begun, ended, saved, left, why))
-        print(f"{why}; all ranks restart ({self.restarts} of at most {self.most})", file=sys.stderr)
-        outcome.forget()
-        for path in (*folder.glob("rank-*"), folder / BEGUN, folder / SAVED):
+        self.collect_outcome()
+        record, reason = _record_and_reason(outcome)
+        start, end_time = _read_attempt_start(folder), now - float(_read(folder / CLOCK_FILE) or self._job.origin)
+        exited_cleanly = any(isinstance(result, dict) and result.get("left") for result in record.results)
+        last_save_time = float(_read(folder / LAST_SAVE_FILE) or 0.0)
+        self._past_attempts.append(
+            _Attempt(
+                _recover_killed_logs(record, start, outcome), start, end_time, last_save_time, exited_cleanly, reason
+            )
+        )
+        print(f"{reason}; all ranks restart ({self.restarts} of at most {self.max_restarts})", file=sys.stderr)
+        outcome.reset()
+        for path in (*folder.glob("rank-*"), folder / ATTEMPT_START_FILE, folder / LAST_SAVE_FILE):
             path.unlink(missing_ok=True)
-        make_steps(self._job.folder, len(self._job.roles))
-        self._watchdog.renew()
+        create_steps_file(self._job.folder, len(self._job.roles))
+        self._watchdog.reset()
 
-    def look(self) -> None:
-        """Let the outcome say what the ranks have left."""
+    def collect_outcome(self) -> None:
+        """Fill in the outcome from the watchdog and the ranks' exit reports."""
         num_ranks = len(self._job.roles)
         self._outcome.verdict, self._outcome.removed = self._watchdog.verdict, self._watchdog.removed
-        self._outcome.endings = read_endings(self._job.folder, num_ranks)
+        self._outcome.exit_reports = read_exit_reports(self._job.folder, num_ranks)
         self._outcome.steps = read_steps(self._job.folder)
 
-    def whole(self, record: RunRecord) -> RunRecord:
-        """The record of the last attempt, with what counts of those before."""
-        if not self._ended:
+    def merge_records(self, record: RunRecord) -> RunRecord:
+        """Return the last attempt's `record` merged with the saved progress of earlier attempts."""
+        if not self._past_attempts:
             return record
         num_workers = sum(log.role == "worker" for log in record.logs)
-        seats = range(num_workers)
-        following = _begun(Path(self._job.folder)) or Begun(self._ended[-1].ended)
-        generations = [Generation(record=record, workers=seats, since=following.moment, steps=(following.step, inf))]
+        worker_ids = range(num_workers)
+        next_start = _read_attempt_start(Path(self._job.folder)) or AttemptStart(self._past_attempts[-1].end_time)
+        generations = [
+            Generation(record=record, workers=worker_ids, since=next_start.start_time, steps=(next_start.step, inf))
+        ]
         restarts: list[Restart] = []
-        for one in reversed(self._ended):
-            begun = one.begun or replace(following, moment=one.ended)
-            until = max(begun.moment, following.kept if following.logs else one.saved)
-            ended = until if one.left else one.ended
+        for attempt in reversed(self._past_attempts):
+            start = attempt.start or replace(next_start, start_time=attempt.end_time)
+            until = max(
+                start.start_time, next_start.checkpoint_time if next_start.log_folder else attempt.last_save_time
+            )
+            end_time = until if attempt.exited_cleanly else attempt.end_time
             generations.append(
                 Generation(
-                    record=one.record,
-                    workers=seats,
-                    since=begun.moment,
+                    record=attempt.record,
+                    workers=worker_ids,
+                    since=start.start_time,
                     until=until,
-                    ended=ended,
-                    steps=(begun.step, following.step),
+                    ended=end_time,
+                    steps=(start.step, next_start.step),
                 )
             )
             restarts.append(
                 Restart(
-                    time=ended,
-                    resumed=following.moment,
-                    step=following.step,
-                    lost_work=ended - until,
+                    time=end_time,
+                    resumed=next_start.start_time,
+                    step=next_start.step,
+                    lost_work=end_time - until,
                     workers=num_workers,
-                    why=one.why,
+                    why=attempt.reason,
                 )
             )
-            following = begun
-        whole = joined_generations(generations[::-1], num_workers)
-        return replace(whole, restarts=restarts[::-1], lost=record.lost)  # others have taken the place of those before
+            next_start = start
+        merged = merge_generations(generations[::-1], num_workers)
+        return replace(merged, restarts=restarts[::-1], lost=record.lost)  # Earlier losses were replaced.
 
 
-def _came_to(outcome: Outcome) -> tuple[RunRecord, str]:
-    """The record of an attempt, and why it ended, in words."""
+def _record_and_reason(outcome: LaunchOutcome) -> tuple[RunRecord, str]:
+    """Return an attempt's record and a description of why it ended."""
     try:
         record = outcome.record()
     except RunError as error:
         assert isinstance(error.record, RunRecord), "an outcome keeps it"
         return error.record, str(error).splitlines()[0]
-    return record, ", ".join(f"worker {worker} {how}" for worker, how in record.lost.items())
+    return record, ", ".join(f"worker {worker} {cause}" for worker, cause in record.lost.items())
 
 
-def _completed(record: RunRecord, begun: Begun | None, outcome: Outcome) -> RunRecord:
-    """With what a rank that was killed had written down up to its last checkpoint."""
-    if begun is None or begun.logs is None:
+def _recover_killed_logs(record: RunRecord, start: AttemptStart | None, outcome: LaunchOutcome) -> RunRecord:
+    """Return `record` with the logs of killed ranks restored up to their last checkpoint."""
+    if start is None or start.log_folder is None:
         return record
     logs = [
-        log if outcome.endings[log.rank] else _up_to_checkpoint(log, Path(begun.logs, LOG), begun.moment)
+        log
+        if outcome.exit_reports[log.rank]
+        else _load_checkpointed_log(log, Path(start.log_folder, LOG_DIR), start.start_time)
         for log in record.logs
     ]
     return replace(record, logs=logs)
 
 
-def _up_to_checkpoint(empty: RankLog, folder: Path, since: float) -> RankLog:
+def _load_checkpointed_log(empty: RankLog, folder: Path, since: float) -> RankLog:
     log = RankLog(empty.rank, empty.role)
     for path in sorted(folder.glob(f"*-{log.rank:03d}.pickle")):
         try:
-            part = read_part(path.read_bytes())
+            part = load_log_segment(path.read_bytes())
         except (OSError, UnpicklingError):
             continue  # its times are missing, and nothing else depends on them
         if part.since >= since:
@@ -162,9 +172,9 @@ def _up_to_checkpoint(empty: RankLog, folder: Path, since: float) -> RankLog:
     return log
 
 
-def _begun(folder: Path) -> Begun | None:
-    text = _read(folder / BEGUN)
-    return Begun(**json.loads(text)) if text else None
+def _read_attempt_start(folder: Path) -> AttemptStart | None:
+    text = _read(folder / ATTEMPT_START_FILE)
+    return AttemptStart(**json.loads(text)) if text else None
 
 
 def _read(path: Path) -> str | None:

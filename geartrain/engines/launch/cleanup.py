@@ -1,8 +1,8 @@
-"""What a run leaves if it is cut short, and how it is found: a note per run, and a mark on each of its processes.
+"""Cleanup of aborted runs, found through a registry file per run and an environment variable.
 
-Nothing but processes keeps the emulated networks alive, so a run is removed when they are. In the usual course the
-station sees its parent end and ends all others, and the kernel kills what it forked when the station is killed. What is
-left then is only what a rank's own program started and both were killed too fast for.
+Only processes keep an emulated network alive, so killing them removes the run. Normally the supervisor does so when its
+parent exits, and the kernel kills the supervisor's children if it dies. What can remain are processes started by a
+rank's own program when both were killed too quickly.
 """
 
 from __future__ import annotations
@@ -18,43 +18,43 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-MARK = "GEARTRAIN_EMULATED_RUN"
+RUN_ID_ENV = "GEARTRAIN_EMULATED_RUN"
 """Environment variable that holds the run's id in every process of a run."""
 
 _GRACE = 5.0  # seconds that killed processes get to be gone; chosen
 
 
 @dataclass(frozen=True)
-class Process:
-    """A process, told from a later one with the same number by when it started (clock ticks since boot)."""
+class ProcessIdentity:
+    """A PID and its start time in clock ticks since boot, which guards against PID reuse."""
 
     pid: int
     started: int
 
     @staticmethod
-    def of(pid: int) -> Process | None:
-        """The process with that number, unless it has ended."""
+    def from_pid(pid: int) -> ProcessIdentity | None:
+        """Return the identity of process `pid`, or None if it has exited."""
         try:
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         except OSError:
             return None
-        return None if fields[0] in "ZX" else Process(pid, int(fields[19]))
+        return None if fields[0] in "ZX" else ProcessIdentity(pid, int(fields[19]))
 
     def alive(self) -> bool:
-        """Whether it is still there."""
-        return Process.of(self.pid) == self
+        """Return whether the process is still running."""
+        return ProcessIdentity.from_pid(self.pid) == self
 
 
 @dataclass(frozen=True)
-class Removed:
+class RemovedRun:
     """A stale run and how many processes of it were ended."""
 
     run: str
     processes: int
 
 
-def folder() -> Path:
-    """Where the notes of this user's runs are."""
+def registry_dir() -> Path:
+    """Return the directory of this user's run registry, creating it if needed."""
     path = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir(), f"geartrain-emulated-{os.getuid()}")
     path.mkdir(mode=0o700, exist_ok=True)
     if path.lstat().st_uid != os.getuid():
@@ -63,7 +63,7 @@ def folder() -> Path:
 
 
 def new_run_folder() -> str:
-    """A folder for the files of a run of this process, named after it."""
+    """Create a temporary run folder whose name includes this process's PID."""
     return tempfile.mkdtemp(prefix=_folder_prefix(os.getpid()))
 
 
@@ -77,50 +77,50 @@ def _folder_prefix(pid: int) -> str:
     return f"geartrain-{pid}-"
 
 
-def note(run: str, parent: int) -> Path:
-    """Leave word that a run exists, for as long as `parent` lives."""
-    path = folder() / f"{run}.json"
-    process = Process.of(parent)
+def register_run(run: str, parent: int) -> Path:
+    """Register `run` as owned by process `parent` and return the path of its registry file."""
+    path = registry_dir() / f"{run}.json"
+    process = ProcessIdentity.from_pid(parent)
     assert process is not None, "a run has a parent"
-    part = path.with_suffix(".part")
-    part.write_text(json.dumps(asdict(process)))
-    part.rename(path)
+    temp_path = path.with_suffix(".part")
+    temp_path.write_text(json.dumps(asdict(process)))
+    temp_path.rename(path)
     return path
 
 
-def remove_stale() -> list[Removed]:
-    """End what runs whose parents are gone have left; runs that go on are not touched."""
+def remove_stale() -> list[RemovedRun]:
+    """Kill the leftover processes of runs whose parent has died. Live runs are not touched."""
     removed = []
-    for path in sorted(folder().glob("*.json")):
+    for path in sorted(registry_dir().glob("*.json")):
         try:
-            parent = Process(**json.loads(path.read_text()))
+            parent = ProcessIdentity(**json.loads(path.read_text()))
         except (OSError, ValueError, TypeError):
             continue  # another process is removing or writing it
         if not parent.alive():
-            removed.append(Removed(path.stem, end_processes(path.stem)))
+            removed.append(RemovedRun(path.stem, kill_run_processes(path.stem)))
             path.unlink(missing_ok=True)
     return removed
 
 
-def end_processes(run: str, spare: int | None = None) -> int:
-    """Kill all processes that bear a run's mark but one, and wait until they are gone; how many there were."""
-    ended: set[int] = set()
-    until = time.monotonic() + _GRACE
-    while (found := [p for p in marked(run) if p.pid != spare]) and time.monotonic() < until:
-        for process in found:
+def kill_run_processes(run: str, except_pid: int | None = None) -> int:
+    """Kill a run's processes other than `except_pid`, wait for them and return their number."""
+    killed: set[int] = set()
+    deadline = time.monotonic() + _GRACE
+    while (remaining := [p for p in find_run_processes(run) if p.pid != except_pid]) and time.monotonic() < deadline:
+        for process in remaining:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(process.pid, signal.SIGKILL)
-            ended.add(process.pid)
+            killed.add(process.pid)
         time.sleep(0.02)
-    return len(ended)
+    return len(killed)
 
 
-def marked(run: str) -> Iterator[Process]:
-    """The processes that bear a run's mark."""
-    mark = f"{MARK}={run}".encode()
+def find_run_processes(run: str) -> Iterator[ProcessIdentity]:
+    """Yield the processes whose environment contains the ID of `run`."""
+    mark = f"{RUN_ID_ENV}={run}".encode()
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
             with suppress(OSError):
-                process = Process.of(int(entry.name))
+                process = ProcessIdentity.from_pid(int(entry.name))
                 if process and mark in (entry / "environ").read_bytes().split(b"\0"):
                     yield process

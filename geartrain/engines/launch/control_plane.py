@@ -1,4 +1,4 @@
-"""The control plane of ranks that are processes: the ledger lies in the launcher's store."""
+"""Control plane for real processes, backed by the launcher's store."""
 
 from __future__ import annotations
 
@@ -14,61 +14,61 @@ from geartrain.common.torch_compat import ForwardingGroup
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.perf.trace.log import RankLog
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import ControlPlane, Entry, Ledger
+from geartrain.training.core.control_plane import ControlEntry, ControlLog, ControlPlane
 
-_FOR_EVER = timedelta(days=365)
+_NO_TIMEOUT = timedelta(days=365)
 
 
-def ledger_name(name: str) -> str:
-    """The part of the store in which a ledger lies."""
+def control_log_prefix(name: str) -> str:
+    """Return the store prefix of the control log `name`."""
     return f"ledger-{name}"
 
 
-def post_entry(store: Any, entry: Entry) -> None:
-    """Write an entry into the ledger that lies in a part of the store."""
+def post_entry(store: Any, entry: ControlEntry) -> None:
+    """Append `entry` to the control log held in the prefixed `store`."""
     store.set(str(store.add("count", 1)), json.dumps(entry))
 
 
-class StoreLedger(Ledger):
-    """See `Ledger`. Whoever draws a number writes the entry of that number: the store deals numbers in one order.
+class StoreControlLog(ControlLog):
+    """Control log in a store, totally ordered by an atomic counter.
 
     Args:
-        store: a part of the launcher's store, over a connection that nothing else uses while this one waits.
-        recorder: is told of standing still.
-        name: what it is told.
+        store: Prefixed store, on a connection that nothing else uses while this log waits.
+        recorder: Records the time spent blocked.
+        name: Label for that time.
     """
 
     def __init__(self, store: Any, recorder: Recorder, name: str) -> None:
-        self._store, self._recorder, self._name, self._read = store, recorder, name, 0
+        self._store, self._recorder, self._name, self._num_read = store, recorder, name, 0
 
-    def post(self, entry: Entry) -> None:
+    def post(self, entry: ControlEntry) -> None:
         post_entry(self._store, entry)
 
-    def read(self) -> list[Entry]:
+    def read(self) -> list[ControlEntry]:
         last = self._store.add("count", 0)
-        # A number may have been drawn whose entry is still on its way: `get` waits for it.
-        found = [json.loads(self._store.get(str(number))) for number in range(self._read + 1, last + 1)]
-        self._read = last
-        return found
+        # An index may be reserved before its entry is written; `get` waits for it.
+        entries = [json.loads(self._store.get(str(number))) for number in range(self._num_read + 1, last + 1)]
+        self._num_read = last
+        return entries
 
-    def wait(self) -> list[Entry]:
+    def wait(self) -> list[ControlEntry]:
         with self._recorder.blocked(self._name):
-            self._store.wait([str(self._read + 1)], _FOR_EVER)
+            self._store.wait([str(self._num_read + 1)], _NO_TIMEOUT)
         self._recorder.arrivals += 1
         return self.read()
 
 
 class RealControlPlane(ControlPlane):
-    """See `ControlPlane`.
+    """`ControlPlane` implementation for real processes.
 
     Args:
-        ctx: whose; its streams are made when they are asked for.
-        generators: those that were.
-        make_store: a part of the launcher's store by its name, each time over a connection of its own.
-        elastic: whether the others go on when a worker is lost.
+        ctx: This rank's context, which creates generators on demand.
+        generators: The generators created so far.
+        make_store: Returns the launcher's store under a prefix, on a new connection.
+        elastic: Whether the run continues when a worker is lost.
     """
 
-    virtual = False
+    has_virtual_clock = False
 
     def __init__(
         self,
@@ -81,8 +81,8 @@ class RealControlPlane(ControlPlane):
         self.elastic = elastic
         self._ctx, self._recorder, self._generators, self._make_store = ctx, recorder, generators, make_store
 
-    def ledger(self, name: str) -> Ledger:
-        return StoreLedger(self._make_store(ledger_name(name)), self._recorder, name)
+    def open_control_log(self, name: str) -> ControlLog:
+        return StoreControlLog(self._make_store(control_log_prefix(name)), self._recorder, name)
 
     def random_state(self) -> dict[str, Any]:
         return {"streams": {purpose: generator.get_state() for purpose, generator in self._generators.items()}}
@@ -91,18 +91,18 @@ class RealControlPlane(ControlPlane):
         for purpose, stream in state["streams"].items():
             self._ctx.rng(purpose).set_state(stream)
 
-    def go_on_at(self, moment: float) -> None:
-        # All take the first rank's word for when it was, so that their clocks stay one. It speaks last.
-        ready, word = self.ledger("go on"), self.ledger("the moment")
+    def resume_clock_at(self, timestamp: float) -> None:
+        # Rank 0 posts its time once all ranks are ready, and all use it so that their clocks agree.
+        ready, time_log = self.open_control_log("go on"), self.open_control_log("the moment")
         ready.post([self._ctx.rank])
         if self._ctx.rank == 0:
-            there = 0
-            while there < self._ctx.world_size:
-                there += len(ready.wait())
-            word.post([self._recorder.now()])
-        self._recorder.set_clock(self._recorder.origin + word.wait()[0][0] - moment)
+            num_ready = 0
+            while num_ready < self._ctx.world_size:
+                num_ready += len(ready.wait())
+            time_log.post([self._recorder.now()])
+        self._recorder.set_clock(self._recorder.origin + time_log.wait()[0][0] - timestamp)
 
-    def drop(self, group: dist.ProcessGroup) -> None:
+    def abort_group(self, group: dist.ProcessGroup) -> None:
         if isinstance(group, ForwardingGroup):
             group.close()
 

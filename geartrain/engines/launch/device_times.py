@@ -1,8 +1,7 @@
-"""When a CUDA device got to what the host gave it, in seconds of the host's clock.
+"""Timestamps of CUDA stream progress, converted to seconds on the host clock.
 
-The host runs ahead: it hands work to a stream and goes on, and NCCL's `wait()` only orders streams. What the host's
-clock shows then says nothing of computing and waiting. So an event is put into the stream in place of a look at the
-clock, and read when the device has passed it. The host waits in `now` and `settle` only.
+The host runs ahead of the device, and NCCL's `wait()` only orders streams, so host time does not show compute or
+stalls. Events are recorded instead and read once they complete. Only `now` and `flush` block the host.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from typing import Any, Protocol
 import torch
 
 
-class Event(Protocol):
-    """What is asked of `torch.cuda.Event`."""
+class CudaEventLike(Protocol):
+    """The subset of `torch.cuda.Event` needed for timing."""
 
     def record(self) -> None: ...
 
@@ -28,8 +27,8 @@ class Event(Protocol):
     def elapsed_time(self, end_event: Any) -> float: ...
 
 
-class DeviceTimes:
-    """Writes times into attributes once the device has got there.
+class DeviceTimestamps:
+    """Sets timestamp attributes asynchronously from CUDA events.
 
     Args:
         origin: gives the moment of the monotonic clock from which seconds count.
@@ -39,40 +38,40 @@ class DeviceTimes:
     def __init__(self, origin: Callable[[], float], event: Callable[[], Any] | None = None) -> None:
         self._origin = origin
         self._event: Callable[[], Any] = event or (lambda: torch.cuda.Event(enable_timing=True))
-        self._open: deque[tuple[Event, Any, str]] = deque()
+        self._pending: deque[tuple[CudaEventLike, Any, str]] = deque()
         self._lock = threading.Lock()
-        self._anchor, self._anchored = self._event(), 0.0
+        self._anchor, self._anchor_time = self._event(), 0.0
         self._anchor.record()
         self._anchor.synchronize()
-        self._anchored = time.monotonic()
+        self._anchor_time = time.monotonic()
 
-    def stamp(self, thing: Any, name: str) -> None:
-        """When the device has done what this thread's stream has got so far, `thing.name` is set to the time."""
+    def stamp(self, target: Any, name: str) -> None:
+        """Set attribute `name` of `target` to the time at which the current stream reaches this point."""
         event = self._event()
         event.record()
         with self._lock:
-            self._open.append((event, thing, name))
-            self._read()
+            self._pending.append((event, target, name))
+            self._resolve_completed()
 
     def now(self) -> float:
-        """When the device has done what this thread's stream has got so far; waits for that."""
+        """Wait for the current stream and return the time at which it finished, in seconds."""
         event = self._event()
         event.record()
         event.synchronize()
         return self._time_of(event)
 
-    def settle(self) -> None:
-        """Wait for the device, and set all that is still open."""
+    def flush(self) -> None:
+        """Wait for the device and set all pending timestamps."""
         with self._lock:
-            for event, _, _ in self._open:
+            for event, _, _ in self._pending:
                 event.synchronize()
-            self._read()
+            self._resolve_completed()
 
-    def _read(self) -> None:
-        while self._open and self._open[0][0].query():
-            event, thing, name = self._open.popleft()
-            setattr(thing, name, self._time_of(event))
+    def _resolve_completed(self) -> None:
+        while self._pending and self._pending[0][0].query():
+            event, target, name = self._pending.popleft()
+            setattr(target, name, self._time_of(event))
 
     def _time_of(self, event: Any) -> float:
-        since: float = self._anchor.elapsed_time(event) / 1e3
-        return self._anchored + since - self._origin()
+        elapsed: float = self._anchor.elapsed_time(event) / 1e3
+        return self._anchor_time + elapsed - self._origin()

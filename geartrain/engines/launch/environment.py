@@ -1,7 +1,7 @@
-"""Which launcher started this process, and what it says of the process: the only place where its variables are read.
+"""Detects the launcher that started this process. No other module reads launcher variables.
 
-Each launcher has names of its own; PyTorch knows those of torchrun alone. Looked at in the order of the table, so that
-the nearest launcher counts: torchrun inside a job of Slurm is torchrun.
+Each launcher uses its own names, and PyTorch knows only torchrun's. `LAUNCHERS` is checked in order so that the
+innermost launcher wins, such as torchrun inside a Slurm job.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError
 
-PORT = 29500
-"""Where the first process listens unless something else is said: PyTorch's own default."""
+DEFAULT_MASTER_PORT = 29500
+"""Default rendezvous port, the same as PyTorch's."""
 
 _FIRST_SLURM_PORT, _NUM_SLURM_PORTS = 20_000, 10_000  # below those that systems hand out by themselves; chosen
 
 
 @dataclass(frozen=True)
-class _Names:
-    """The variables of a launcher; `mark` is one that only it sets, "" one that it does not have."""
+class _LauncherVars:
+    """A launcher's environment variable names. `marker` identifies it, and "" means not provided."""
 
     launcher: str
-    mark: str
+    marker: str
     rank: str = "RANK"
     size: str = "WORLD_SIZE"
     local_rank: str = "LOCAL_RANK"
@@ -32,11 +32,11 @@ class _Names:
 
 
 LAUNCHERS = (
-    _Names("torchrun", "TORCHELASTIC_RUN_ID"),
-    _Names("Ray Train", "RAY_JOB_ID"),
-    _Names("Kubernetes", "KUBERNETES_SERVICE_HOST"),
-    _Names("a launcher that sets RANK and WORLD_SIZE", "RANK"),
-    _Names(
+    _LauncherVars("torchrun", "TORCHELASTIC_RUN_ID"),
+    _LauncherVars("Ray Train", "RAY_JOB_ID"),
+    _LauncherVars("Kubernetes", "KUBERNETES_SERVICE_HOST"),
+    _LauncherVars("a launcher that sets RANK and WORLD_SIZE", "RANK"),
+    _LauncherVars(
         "mpirun of Open MPI",
         "OMPI_COMM_WORLD_RANK",
         "OMPI_COMM_WORLD_RANK",
@@ -45,21 +45,23 @@ LAUNCHERS = (
         "OMPI_COMM_WORLD_LOCAL_SIZE",
     ),
     # SLURM_STEP_NUM_TASKS is there under srun; SLURM_NTASKS also in a batch script, which is one process of one.
-    _Names("srun", "SLURM_STEP_NUM_TASKS", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", ""),
-    _Names("mpiexec of MPICH or Intel MPI", "PMI_RANK", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    _LauncherVars("srun", "SLURM_STEP_NUM_TASKS", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", ""),
+    _LauncherVars(
+        "mpiexec of MPICH or Intel MPI", "PMI_RANK", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"
+    ),
 )
 """Seen with torch 2.13, Ray 2.61, Slurm 22.05, Open MPI 5.0 and MPICH 5.0; PyTorchJob as its controller's source."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Launched:
-    """This process among those that a launcher started.
+class LaunchEnv:
+    """This process's rank and rendezvous address, as given by its launcher.
 
     Attributes:
-        launcher: its name.
-        rank, size: number of this process, and how many there are.
-        local_rank, local_size: the same among those of this machine; None where the launcher does not say.
-        address, port: where the first process, or its launcher, listens.
+        launcher: Name of the launcher.
+        rank, size: Global rank and world size.
+        local_rank, local_size: Rank and process count on this node, or None if not provided.
+        address, port: Endpoint on which rank 0 or its launcher listens.
     """
 
     launcher: str
@@ -70,9 +72,9 @@ class Launched:
     address: str
     port: int
 
-    def variables(self) -> dict[str, str]:
-        """What torchrun would have set, for PyTorch and scripts that read it."""
-        found = {
+    def torchrun_env(self) -> dict[str, str]:
+        """Return the equivalent torchrun environment variables."""
+        values = {
             "RANK": self.rank,
             "WORLD_SIZE": self.size,
             "LOCAL_RANK": self.local_rank,
@@ -80,22 +82,26 @@ class Launched:
             "MASTER_ADDR": self.address,
             "MASTER_PORT": self.port,
         }
-        return {name: str(value) for name, value in found.items() if value is not None}
+        return {name: str(value) for name, value in values.items() if value is not None}
 
 
-def launched(environ: Mapping[str, str] | None = None) -> Launched | None:
-    """What the launcher says; None for a process that was started alone. ConfigurationError where it cannot be."""
+def detect_launcher(environ: Mapping[str, str] | None = None) -> LaunchEnv | None:
+    """Return the launch environment, or None if no launcher started this process.
+
+    Raises:
+        ConfigurationError: If the launcher's variables are invalid or incomplete.
+    """
     environ = os.environ if environ is None else environ
     for names in LAUNCHERS:
-        if names.mark in environ and names.rank in environ and names.size in environ:
-            return _read(names, environ)
+        if names.marker in environ and names.rank in environ and names.size in environ:
+            return _parse_launch_env(names, environ)
     return None
 
 
-def _read(names: _Names, environ: Mapping[str, str]) -> Launched:
-    rank, size = _number(environ, names.rank), _number(environ, names.size)
+def _parse_launch_env(names: _LauncherVars, environ: Mapping[str, str]) -> LaunchEnv:
+    rank, size = _int_from_env(environ, names.rank), _int_from_env(environ, names.size)
     assert rank is not None and size is not None, "looked at before"
-    local_rank, local_size = _number(environ, names.local_rank), _number(environ, names.local_size)
+    local_rank, local_size = _int_from_env(environ, names.local_rank), _int_from_env(environ, names.local_size)
     if not 0 <= rank < size:
         raise ConfigurationError(
             f"{names.launcher} says that this is process {rank} of {size} ({names.rank}={rank}, {names.size}={size}); "
@@ -105,7 +111,7 @@ def _read(names: _Names, environ: Mapping[str, str]) -> Launched:
         local_rank, local_size = 0, 1  # a pod is a machine of its own, with one process in it
     if names.launcher == "srun":
         local_size = _slurm_local_size(environ)
-    address, port = environ.get("MASTER_ADDR"), _number(environ, "MASTER_PORT")
+    address, port = environ.get("MASTER_ADDR"), _int_from_env(environ, "MASTER_PORT")
     if names.launcher == "srun":
         if local_size != size:
             address = address or first_host(environ.get("SLURM_STEP_NODELIST", ""))
@@ -118,18 +124,18 @@ def _read(names: _Names, environ: Mapping[str, str]) -> Launched:
                 + (", as in mpirun -x MASTER_ADDR=$(hostname)" if names.launcher.startswith("mpirun") else "")
             )
         address = "127.0.0.1"
-    return Launched(
+    return LaunchEnv(
         launcher=names.launcher,
         rank=rank,
         size=size,
         local_rank=local_rank,
         local_size=local_size,
         address=address,
-        port=port or PORT,
+        port=port or DEFAULT_MASTER_PORT,
     )
 
 
-def _number(environ: Mapping[str, str], name: str) -> int | None:
+def _int_from_env(environ: Mapping[str, str], name: str) -> int | None:
     text = environ.get(name)
     if not text:
         return None
@@ -145,15 +151,15 @@ def first_host(hosts: str) -> str:
 
 
 def _slurm_local_size(environ: Mapping[str, str]) -> int | None:
-    """From a list for all nodes, like "4(x2),3"."""
+    """Return this node's task count from a Slurm list such as "4(x2),3"."""
     counts: list[int] = []
     for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", environ.get("SLURM_STEP_TASKS_PER_NODE", "")):
         counts += [int(number)] * int(times or 1)
-    node = _number(environ, "SLURM_NODEID")
+    node = _int_from_env(environ, "SLURM_NODEID")
     return counts[node] if node is not None and node < len(counts) else None
 
 
 def _slurm_port(environ: Mapping[str, str]) -> int:
-    """Another one for each step of each job: several may share a machine."""
-    job, step = _number(environ, "SLURM_JOB_ID") or 0, _number(environ, "SLURM_STEP_ID") or 0
+    """Derive a port from the Slurm job and step IDs, since several steps may share a node."""
+    job, step = _int_from_env(environ, "SLURM_JOB_ID") or 0, _int_from_env(environ, "SLURM_STEP_ID") or 0
     return _FIRST_SLURM_PORT + (101 * job + step) % _NUM_SLURM_PORTS

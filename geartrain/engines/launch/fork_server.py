@@ -1,4 +1,4 @@
-"""Loaded by the server that ranks are forked from, after all else that it loads, and by nobody else."""
+"""Fork server setup. Only the fork server imports this, as its last preloaded module."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from geartrain.engines.launch.cleanup import remove_run_folders
 _SERVER, _PARENT = os.getpid(), os.getppid()
 
 
-def _end_at_once() -> None:
-    """The server has nothing to put in order; unloading PyTorch takes seconds, with the program's output held open."""
+def _exit_immediately() -> None:
+    """Exit the fork server without teardown, which takes seconds and holds the output pipes open."""
     if os.getpid() == _SERVER:
         if os.getppid() != _PARENT:
             remove_run_folders(_PARENT)
         os._exit(0)
 
 
-atexit.register(_end_at_once)
+atexit.register(_exit_immediately)
 
-# What is loaded now lives as long as the ranks do: their collectors need not look at it, nor copy its pages.
+# Preloaded objects live as long as the ranks. Freezing avoids GC scans and copy-on-write.
 gc.collect()
 gc.freeze()

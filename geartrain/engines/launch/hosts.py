@@ -1,6 +1,6 @@
-"""Where the processes of a launch are: on which machines, with which devices, and by which interface they meet.
+"""Discovery of the nodes, CUDA devices and network interfaces of a launch's processes.
 
-Launchers differ in what they say of it, and some say nothing, so processes tell each other through a store.
+Launchers report these inconsistently or not at all, so the processes exchange them through a store.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ import torch
 from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.launch.environment import Launched
-from geartrain.engines.launch.loopback import DEVICE, HOST, AddressedStore, stay_on_host
+from geartrain.engines.launch.environment import LaunchEnv
+from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_INTERFACE, BoundTCPStore, default_to_loopback
 
-PATIENCE = 300.0  # seconds that processes wait for each other at the start; PyTorch's own default
+RENDEZVOUS_TIMEOUT = 300.0  # seconds that processes wait for each other at the start; PyTorch's own default
 _ADDRESS_OF_INTERFACE = 0x8915  # SIOCGIFADDR
-_PLACES = "geartrain/places"
+_HOST_INFO_KEY = "geartrain/places"
 
 
 @dataclass(frozen=True)
-class Place:
-    """What a process says of where it is.
+class HostInfo:
+    """The host and devices of one process.
 
     Attributes:
-        machine: the same text for all processes that reach each other on the loopback device, and no others.
-        name: of the machine, for people.
-        devices: ids of the CUDA devices that the process sees, in its order.
-        address: by which it reaches the first process; "" for that one.
+        machine: ID shared by exactly the processes that can reach each other over loopback.
+        name: Host name, for display.
+        devices: IDs of the visible CUDA devices, in local order.
+        address: Local address used to reach rank 0, or "" on rank 0.
     """
 
     machine: str
@@ -47,12 +47,12 @@ class Place:
     address: str = ""
 
 
-def this_place(address: str = "") -> Place:
-    """Of this process."""
+def local_host_info(address: str = "") -> HostInfo:
+    """Return the `HostInfo` of this process."""
     name = socket.gethostname()
     # Pods and emulated machines share a kernel, and copies of a virtual machine share its boot id.
     parts = [name, *_text(Path("/proc/sys/kernel/random/boot_id")), *_link(Path("/proc/self/ns/net"))]
-    return Place("/".join(parts), name, _devices(), address)
+    return HostInfo("/".join(parts), name, _devices(), address)
 
 
 def _text(path: Path) -> list[str]:
@@ -70,17 +70,17 @@ def _devices() -> tuple[str, ...]:
 
 
 @dataclass(frozen=True)
-class Together:
-    """All processes of a launch, as each of them knows after `meet`."""
+class LaunchTopology:
+    """The hosts and devices of all processes in a launch, as returned by `join_launch`."""
 
-    launched: Launched
-    places: tuple[Place, ...]
+    env: LaunchEnv
+    host_infos: tuple[HostInfo, ...]
 
     @cached_property
     def machines(self) -> tuple[int, ...]:
         """The machine of each rank, numbered in the order of their first ranks."""
-        ids = list(dict.fromkeys(place.machine for place in self.places))
-        return tuple(ids.index(place.machine) for place in self.places)
+        ids = list(dict.fromkeys(info.machine for info in self.host_infos))
+        return tuple(ids.index(info.machine) for info in self.host_infos)
 
     @property
     def num_machines(self) -> int:
@@ -88,104 +88,107 @@ class Together:
 
     @cached_property
     def devices(self) -> tuple[int | None, ...]:
-        """For each rank the CUDA device that is its own, as it numbers them; None where too few are seen."""
-        return own_devices(self.machines, [place.devices for place in self.places])
+        """The local CUDA index assigned to each rank, or None if no device is free."""
+        return assign_exclusive_devices(self.machines, [info.devices for info in self.host_infos])
 
     @property
-    def on_devices(self) -> bool:
+    def all_on_cuda(self) -> bool:
         """Whether each rank has a CUDA device of its own."""
         return None not in self.devices
 
-    def variables(self) -> dict[str, str]:
-        """What torchrun would have set."""
-        rank, machine = self.launched.rank, self.machines[self.launched.rank]
-        mates = [other for other, there in enumerate(self.machines) if there == machine]
-        local = {"LOCAL_RANK": str(mates.index(rank)), "LOCAL_WORLD_SIZE": str(len(mates))}
-        return {**local, **self.launched.variables()}
+    def torchrun_env(self) -> dict[str, str]:
+        """Return the equivalent torchrun environment variables."""
+        rank, machine = self.env.rank, self.machines[self.env.rank]
+        local_peers = [other for other, node in enumerate(self.machines) if node == machine]
+        local = {"LOCAL_RANK": str(local_peers.index(rank)), "LOCAL_WORLD_SIZE": str(len(local_peers))}
+        return {**local, **self.env.torchrun_env()}
 
     def __str__(self) -> str:
-        """One line: what was found."""
-        size, machines = self.launched.size, self.num_machines
-        where = f"on {machines} machines" if machines > 1 else f"on {self.places[0].name}"
-        return f"{size} process{'es' * (size > 1)} {where}, started by {self.launched.launcher}; {self._computing()}"
+        """Return a one-line summary of the processes, nodes and devices."""
+        size, machines = self.env.size, self.num_machines
+        where = f"on {machines} machines" if machines > 1 else f"on {self.host_infos[0].name}"
+        return f"{size} process{'es' * (size > 1)} {where}, started by {self.env.launcher}; {self._describe_devices()}"
 
-    def _computing(self) -> str:
-        if self.on_devices:
+    def _describe_devices(self) -> str:
+        if self.all_on_cuda:
             return "each has a CUDA device of its own"
-        if not any(place.devices for place in self.places):
+        if not any(info.devices for info in self.host_infos):
             return "no CUDA device is visible, so all compute on the CPU"
         machine = self.machines[self.devices.index(None)]
-        mates = [place for place, there in zip(self.places, self.machines, strict=True) if there == machine]
-        seen = len({device for place in mates for device in place.devices})
+        local_peers = [info for info, node in zip(self.host_infos, self.machines, strict=True) if node == machine]
+        visible = len({device for info in local_peers for device in info.devices})
         return (
-            f"the {len(mates)} of {mates[0].name} see {seen} CUDA device(s) together, so all compute on the CPU; start "
+            f"the {len(local_peers)} of {local_peers[0].name} see {visible} CUDA device(s) together, so all compute on the CPU; start "
             "as many processes on each machine as it has devices"
         )
 
 
-def own_devices(machines: Sequence[int], seen: Sequence[Sequence[str]]) -> tuple[int | None, ...]:
-    """A device for each rank that no other rank of its machine has, as the rank numbers those it sees.
+def assign_exclusive_devices(machines: Sequence[int], visible: Sequence[Sequence[str]]) -> tuple[int | None, ...]:
+    """Return a local CUDA index per rank such that no two ranks share a device, or None if none is free.
 
     Whether each process sees all devices of its machine (torchrun, Ray Train) or its own only (srun --gpus-per-task)
     makes no difference.
     """
     taken: set[tuple[int, str]] = set()
-    found: list[int | None] = []
-    for machine, devices in zip(machines, seen, strict=True):
+    indices: list[int | None] = []
+    for machine, devices in zip(machines, visible, strict=True):
         index = next((i for i, device in enumerate(devices) if (machine, device) not in taken), None)
         if index is not None:
             taken.add((machine, devices[index]))
-        found.append(index)
-    return tuple(found)
+        indices.append(index)
+    return tuple(indices)
 
 
-def meet(launched: Launched, patience: float = PATIENCE) -> tuple[Any, Together]:
-    """(a store that all processes of the launch share, where they are). All of them call it.
+def join_launch(env: LaunchEnv, timeout: float = RENDEZVOUS_TIMEOUT) -> tuple[Any, LaunchTopology]:
+    """Rendezvous with all processes of the launch and return the shared store and the topology.
 
-    ConfigurationError, with who is missing, when they do not meet within `patience` seconds.
+    Raises:
+        ConfigurationError: If a process does not join within `timeout` seconds. The message names it.
     """
-    os.environ.update(launched.variables())
+    os.environ.update(env.torchrun_env())
     try:
-        store = _store(launched, timedelta(seconds=patience))
+        store = _connect_store(env, timedelta(seconds=timeout))
     except (RuntimeError, OSError) as error:
-        raise ConfigurationError(_unreached(launched, error)) from error
-    place = this_place("" if launched.rank == 0 else own_address(launched.address, launched.port))
-    store.set(f"{_PLACES}/{launched.rank}", json.dumps(asdict(place)))
-    if launched.rank == 0:
-        store.set(_PLACES, json.dumps([_wait_for(store, launched, rank) for rank in range(launched.size)]))
-    places = [Place(**{**said, "devices": tuple(said["devices"])}) for said in json.loads(store.get(_PLACES))]
-    together = Together(launched, tuple(places))
-    os.environ.update(together.variables())
-    return store, together
+        raise ConfigurationError(_connection_error_message(env, error)) from error
+    info = local_host_info("" if env.rank == 0 else source_address_for(env.address, env.port))
+    store.set(f"{_HOST_INFO_KEY}/{env.rank}", json.dumps(asdict(info)))
+    if env.rank == 0:
+        store.set(_HOST_INFO_KEY, json.dumps([_wait_for_host_info(store, env, rank) for rank in range(env.size)]))
+    infos = [
+        HostInfo(**{**fields, "devices": tuple(fields["devices"])}) for fields in json.loads(store.get(_HOST_INFO_KEY))
+    ]
+    topology = LaunchTopology(env, tuple(infos))
+    os.environ.update(topology.torchrun_env())
+    return store, topology
 
 
-def _store(launched: Launched, patience: timedelta) -> Any:
+def _connect_store(env: LaunchEnv, timeout: timedelta) -> Any:
     """The launcher's store, or one that the first process keeps: on the loopback device if all are on this machine."""
-    if launched.address == HOST and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-        first = launched.rank == 0
-        return AddressedStore(HOST, launched.port, launched.size, first, timeout=patience, multi_tenant=True)
-    return next(iter(rendezvous("env://", launched.rank, launched.size, timeout=patience)))[0]
+    if env.address == LOOPBACK_ADDRESS and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+        first = env.rank == 0
+        return BoundTCPStore(LOOPBACK_ADDRESS, env.port, env.size, first, timeout=timeout, multi_tenant=True)
+    return next(iter(rendezvous("env://", env.rank, env.size, timeout=timeout)))[0]
 
 
-def _wait_for(store: Any, launched: Launched, rank: int) -> Any:
+def _wait_for_host_info(store: Any, env: LaunchEnv, rank: int) -> Any:
     try:
-        return json.loads(store.get(f"{_PLACES}/{rank}"))
+        return json.loads(store.get(f"{_HOST_INFO_KEY}/{rank}"))
     except RuntimeError as error:
         raise ConfigurationError(
-            f"process {rank} of {launched.size} did not come; its own output, or its launcher's, may say why.\n"
-            f"  it has to reach {launched.address}, port {launched.port}, from its machine"
+            f"process {rank} of {env.size} did not come; its own output, or its launcher's, may say why.\n"
+            f"  it has to reach {env.address}, port {env.port}, from its machine"
         ) from error
 
 
-def _unreached(launched: Launched, error: Exception) -> str:
-    where = f"{launched.address}, port {launched.port}"
-    if launched.rank == 0:
+def _connection_error_message(env: LaunchEnv, error: Exception) -> str:
+    where = f"{env.address}, port {env.port}"
+    if env.rank == 0:
         return (
-            f"the first of {launched.size} processes cannot listen on {where}: {_first_line(error)}\n"
+            f"the first of {env.size} processes cannot listen on {where}: {_first_line(error)}\n"
             "  set MASTER_ADDR to a name or address of this machine, and MASTER_PORT to a free port, for all processes"
         )
     return (
-        f"process {launched.rank} of {launched.size}, on {socket.gethostname()}, cannot reach the first one at "
+        f"process {env.rank} of {env.size}, on {socket.gethostname()}, cannot reach the first one at "
         f"{where}: {_first_line(error)}\n"
         "  see that the first process runs, that its name means the same address on all machines, and that no firewall "
         "closes the port; MASTER_ADDR and MASTER_PORT choose another"
@@ -196,31 +199,31 @@ def _first_line(error: Exception) -> str:
     return str(error).partition("\n")[0]
 
 
-def listen_where_needed(together: Together) -> None:
-    """Let groups of this process listen where the others are, unless the environment names an interface."""
-    if together.num_machines == 1:
-        stay_on_host()
-    elif interface := interface_to_others(together):
-        # NCCL has rules of its own, which know InfiniBand; gloo would take what the machine's name means.
-        # The loopback device may be left from a run on this machine alone, and leads to no other one.
+def configure_interfaces(topology: LaunchTopology) -> None:
+    """Select the network interface for process groups, unless the environment already names one."""
+    if topology.num_machines == 1:
+        default_to_loopback()
+    elif interface := find_peer_interface(topology):
+        # NCCL makes its own InfiniBand-aware choice, while gloo would resolve the host name. Replace a loopback value
+        # left by an earlier single-node run.
         for name in ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME"):
-            if os.environ.get(name, DEVICE) == DEVICE:
+            if os.environ.get(name, LOOPBACK_INTERFACE) == LOOPBACK_INTERFACE:
                 os.environ[name] = interface
-        if os.environ.get("NCCL_SOCKET_IFNAME") == DEVICE:
+        if os.environ.get("NCCL_SOCKET_IFNAME") == LOOPBACK_INTERFACE:
             del os.environ["NCCL_SOCKET_IFNAME"]
 
 
-def interface_to_others(together: Together) -> str | None:
-    """The interface by which this machine reaches the first one, or, on that, another."""
-    rank, machines = together.launched.rank, together.machines
+def find_peer_interface(topology: LaunchTopology) -> str | None:
+    """Return the interface that reaches rank 0's node or, on that node, another node."""
+    rank, machines = topology.env.rank, topology.machines
     if machines[rank] != machines[0]:
-        return interface_of(together.places[rank].address)
-    other = next(place for place, machine in zip(together.places, machines, strict=True) if machine != machines[0])
-    return interface_of(own_address(other.address, together.launched.port)) if other.address else None
+        return interface_of(topology.host_infos[rank].address)
+    other = next(info for info, machine in zip(topology.host_infos, machines, strict=True) if machine != machines[0])
+    return interface_of(source_address_for(other.address, topology.env.port)) if other.address else None
 
 
-def own_address(host: str, port: int) -> str:
-    """The address that this machine's packets to a host bear; "" where there is no way to it."""
+def source_address_for(host: str, port: int) -> str:
+    """Return the local address used to reach `host`, or "" if there is no route."""
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, port))  # sends nothing
         return str(probe.getsockname()[0])
@@ -228,20 +231,27 @@ def own_address(host: str, port: int) -> str:
 
 
 def interface_of(address: str) -> str | None:
-    """The interface that has an IPv4 address."""
-    return next((name for name, own in interfaces().items() if own == address and name != DEVICE), None)
+    """Return the non-loopback interface with the IPv4 `address`, or None."""
+    return next(
+        (
+            name
+            for name, local_address in ipv4_interfaces().items()
+            if local_address == address and name != LOOPBACK_INTERFACE
+        ),
+        None,
+    )
 
 
-def interfaces() -> dict[str, str]:
-    """The interfaces of this machine that have an IPv4 address, with the first of them."""
+def ipv4_interfaces() -> dict[str, str]:
+    """Return the first IPv4 address of each interface that has one."""
     if sys.platform != "linux":
         return {}
     import fcntl
 
-    found = {}
+    addresses = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):
                 answer = fcntl.ioctl(probe, _ADDRESS_OF_INTERFACE, struct.pack("256s", name.encode()))
-                found[name] = socket.inet_ntoa(answer[20:24])
-    return found
+                addresses[name] = socket.inet_ntoa(answer[20:24])
+    return addresses

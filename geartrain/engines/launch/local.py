@@ -1,4 +1,4 @@
-"""Starts the ranks of a run as processes with torchrun's launcher, waits for them, and says why they ended.
+"""Starts a run's ranks as local processes with torchelastic and reports how they ended.
 
 Processes come from a server that has already loaded PyTorch, so only the first run of a program pays for that. Measured
 on two slow cores, two ranks: 2.4 s for the first run, 0.2 s for each later one, against 3.2 s for every run without it;
@@ -27,13 +27,20 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalEx
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.common.units import parse_time
-from geartrain.engines.launch.agent import Agent
-from geartrain.engines.launch.attempts import Attempts
+from geartrain.engines.launch.agent import LocalRunAgent
+from geartrain.engines.launch.attempts import RestartTracker
 from geartrain.engines.launch.cleanup import new_run_folder
-from geartrain.engines.launch.loopback import INTERFACES
-from geartrain.engines.launch.outcome import Outcome
-from geartrain.engines.launch.rank_process import NOT_THERE, Job, Program, make_steps, read_steps, run_rank
-from geartrain.engines.launch.watchdog.watchdog import SendSignal, Watchdog, send_here
+from geartrain.engines.launch.loopback import LOOPBACK_ENV
+from geartrain.engines.launch.outcome import LaunchOutcome
+from geartrain.engines.launch.rank_process import (
+    NOT_STARTED,
+    LaunchProgram,
+    RankJob,
+    create_steps_file,
+    read_steps,
+    run_rank,
+)
+from geartrain.engines.launch.watchdog.watchdog import SendSignal, Watchdog, signal_local_rank
 from geartrain.perf.trace.log import RunRecord
 
 PRELOAD = [
@@ -44,107 +51,109 @@ PRELOAD = [
     "geartrain.engines.real.engine",
     "geartrain.training.checkpoint.serialization",
 ]
-TRAINING = ["geartrain.strategies", "geartrain.models.tasks"]
-"""What programs name that train a task; scripts do without."""
+TRAINING_MODULES = ["geartrain.strategies", "geartrain.models.tasks"]
+"""Modules preloaded for programs that train a task. Scripts do not need them."""
 FORK_SERVER = "geartrain.engines.launch.fork_server"
-"""Loaded last."""
-PATIENCE = 8.0
+"""The last module that the fork server preloads."""
+DEFAULT_TIMEOUT = 8.0
 """Seconds without progress after which a run is ended, see `Watchdog`; chosen."""
-_LEAST_PATIENCE = 2.0  # seconds; four beats
-GRACE = 5  # seconds that a rank gets to stop before it is killed; chosen
-_LOUD = ("torch.distributed.elastic", "torch.distributed.launcher", "torch.multiprocessing", "torchelastic")
+_MIN_TIMEOUT = 2.0  # seconds; four heartbeats
+GRACE_PERIOD = 5  # seconds that a rank gets to stop before it is killed; chosen
+_NOISY_LOGGERS = ("torch.distributed.elastic", "torch.distributed.launcher", "torch.multiprocessing", "torchelastic")
 
 
-def parse_patience(text: str | None) -> float:
-    """Seconds of a text like "5 min"; `PATIENCE` without one."""
+def parse_timeout(text: str | None) -> float:
+    """Parse a duration such as "5 min" into seconds. None gives `DEFAULT_TIMEOUT`."""
     if text is None:
-        return PATIENCE
+        return DEFAULT_TIMEOUT
     seconds = parse_time(text)
-    if seconds < _LEAST_PATIENCE:
+    if seconds < _MIN_TIMEOUT:
         raise ConfigurationError(
             f"a timeout of {text} is too short: ranks report their progress twice a second; give at least "
-            f'"{_LEAST_PATIENCE:g} s"'
+            f'"{_MIN_TIMEOUT:g} s"'
         )
     return seconds
 
 
-Starter = Callable[[Job, bool, Outcome, Attempts], None]
-"""Starts the processes of a job, waits for their ends, and writes into the outcome how they failed.
+RankStarter = Callable[[RankJob, bool, LaunchOutcome, RestartTracker], None]
+"""Starts a job's processes, waits for them and records failures in the outcome.
 
-It starts all of them again after a failure, as often as the attempts allow.
+After a failure it restarts all ranks, up to the restart limit.
 """
 
-Spares = Callable[[Job, int, Outcome], bool]
-"""Whether a run can go on without a rank."""
+CanLoseRank = Callable[[RankJob, int, LaunchOutcome], bool]
+"""Predicate for whether a run can continue without a given rank."""
 
 
-def spares_none(job: Job, rank: int, outcome: Outcome) -> bool:
-    """A run that needs all of its ranks."""
+def requires_all_ranks(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
+    """Return False: the `CanLoseRank` policy of runs that need every rank."""
     return False
 
 
 def launch(
-    program: Program,
+    program: LaunchProgram,
     roles: Sequence[str],
     *,
     prefix_output: bool = False,
-    patience: float = PATIENCE,
+    timeout: float = DEFAULT_TIMEOUT,
     engine: str = "real",
-    start: Starter | None = None,
-    spares: Spares = spares_none,
+    start: RankStarter | None = None,
+    can_lose: CanLoseRank = requires_all_ranks,
     max_restarts: int = 0,
-    send: SendSignal = send_here,
+    send: SendSignal = signal_local_rank,
 ) -> RunRecord:
-    """Run a program on one process per role and wait for the end of all; raises what `Outcome.record` does.
+    """Run `program` in one process per role and return the record once all have exited.
 
     Args:
-        prefix_output: print each line that a rank prints after "[rank] ".
-        patience: seconds without progress after which the run is ended.
-        engine: name of the engine.
-        start: how processes are started; by default with torchrun's launcher, on this host.
-        spares: of ranks that hang, those that are ended while the others go on.
-        max_restarts: how often all ranks begin again when one has failed.
-        send: see `Watchdog`.
+        prefix_output: Whether to prefix each output line with "[rank] ".
+        timeout: Seconds without progress before the run is aborted.
+        engine: Name of the engine.
+        start: Starts the processes. Defaults to torchelastic on this host.
+        can_lose: Decides whether a hung rank can be killed while the others continue.
+        max_restarts: Limit on restarts of all ranks after a failure.
+        send: Sends a signal to a rank. See `Watchdog`.
 
-    Raises ConfigurationError when the program cannot be sent to another process.
+    Raises:
+        ConfigurationError: If the program cannot be pickled.
+        RunError: If a rank fails or the run hangs. See `LaunchOutcome.record`.
     """
-    outcome, begun = Outcome(tuple(roles), engine), time.monotonic()
+    outcome, start_time = LaunchOutcome(tuple(roles), engine), time.monotonic()
     folder = new_run_folder()
     try:
-        make_steps(folder, len(roles))
-        job = Job(folder, outcome.roles, begun, {**os.environ, **INTERFACES}, _pickled(program))
-        with Watchdog(folder, outcome.roles, patience, lambda rank: spares(job, rank, outcome), send) as watchdog:
-            attempts = Attempts(job, outcome, watchdog, max_restarts)
+        create_steps_file(folder, len(roles))
+        job = RankJob(folder, outcome.roles, start_time, {**os.environ, **LOOPBACK_ENV}, _pickle_program(program))
+        with Watchdog(folder, outcome.roles, timeout, lambda rank: can_lose(job, rank, outcome), send) as watchdog:
+            attempts = RestartTracker(job, outcome, watchdog, max_restarts)
             (start or _run_processes)(job, prefix_output, outcome, attempts)
-        if outcome.interrupted and NOT_THERE in read_steps(folder):
-            end_server()
-        attempts.look()
-        outcome.wall = time.monotonic() - begun
+        if outcome.interrupted and NOT_STARTED in read_steps(folder):
+            kill_fork_server()
+        attempts.collect_outcome()
+        outcome.wall = time.monotonic() - start_time
         try:
-            return attempts.whole(outcome.record())
+            return attempts.merge_records(outcome.record())
         except RunError as error:
             assert isinstance(error.record, RunRecord), "an outcome keeps it"
-            error.record = attempts.whole(error.record)
+            error.record = attempts.merge_records(error.record)
             raise
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _run_processes(job: Job, prefix_output: bool, outcome: Outcome, attempts: Attempts) -> None:
+def _run_processes(job: RankJob, prefix_output: bool, outcome: LaunchOutcome, attempts: RestartTracker) -> None:
     before = set(multiprocessing.active_children())
     try:
-        with _signals_given_back(), _quiet_launcher(), one_thread_each():
-            start_server()
-            agent = Agent(
+        with _restore_signal_handlers(), _quiet_launcher(), single_omp_thread():
+            start_fork_server()
+            agent = LocalRunAgent(
                 Path(job.folder).name,
                 run_rank,
                 job,
                 num_ranks=len(job.roles),
-                max_restarts=attempts.most,
-                begins_again=attempts.begin_again,
+                max_restarts=attempts.max_restarts,
+                on_restart=attempts.prepare_restart,
                 logs_specs=_logs(job, prefix_output),
                 log_line_prefix_template="[${rank}] " if prefix_output else None,
-                grace=GRACE,
+                grace=GRACE_PERIOD,
             )
             try:
                 if agent.run().is_failed():
@@ -156,20 +165,20 @@ def _run_processes(job: Job, prefix_output: bool, outcome: Outcome, attempts: At
     except KeyboardInterrupt:
         outcome.interrupted = "SIGINT"
     finally:
-        # Only a launcher that was itself cut short leaves any.
+        # Children remain only if the launcher itself was interrupted.
         for process in set(multiprocessing.active_children()) - before:
             process.kill()
-            process.join(GRACE)
+            process.join(GRACE_PERIOD)
 
 
-def _logs(job: Job, prefix_output: bool) -> DefaultLogsSpecs:
-    """Where output goes: with a prefix it takes the way through files."""
+def _logs(job: RankJob, prefix_output: bool) -> DefaultLogsSpecs:
+    """Return the log configuration. Prefixed output must pass through files."""
     if prefix_output:
         return DefaultLogsSpecs(log_dir=str(Path(job.folder, "output")), tee=Std.ALL)
     return DefaultLogsSpecs(log_dir=os.devnull)
 
 
-def _pickled(program: Program) -> bytes:
+def _pickle_program(program: LaunchProgram) -> bytes:
     try:
         return pickle.dumps(program)
     except Exception as error:
@@ -180,13 +189,13 @@ def _pickled(program: Program) -> bytes:
         ) from error
 
 
-def start_server() -> None:
-    """Start the process that ranks are forked from, unless it runs; it loads what they need.
+def start_fork_server() -> None:
+    """Start the fork server, if it is not running, with the modules that ranks need preloaded.
 
-    What this process has loaded of `TRAINING` is taken to be needed: each rank would take a third of a second for it.
-    SIGINT from a terminal would break off its imports, so it is held back; ranks let it through once they can answer.
+    This includes the `TRAINING_MODULES` imported here, which would cost each rank a third of a second. SIGINT is
+    blocked so that it cannot interrupt the imports, and ranks unblock it once they can handle it.
     """
-    needed = [name for name in TRAINING if name in sys.modules]
+    needed = [name for name in TRAINING_MODULES if name in sys.modules]
     multiprocessing.set_forkserver_preload([*PRELOAD, *needed, FORK_SERVER])
     resource_tracker.ensure_running()  # else the server starts it, which lets SIGINT through
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -196,38 +205,38 @@ def start_server() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def end_server() -> None:
-    """Kill the server: after Ctrl-C while it still loads, it would begin ranks that no process waits for."""
+def kill_fork_server() -> None:
+    """Kill the fork server. After Ctrl-C during its imports, it would start orphaned ranks."""
     pid = getattr(forkserver, "_forkserver", None) and getattr(forkserver._forkserver, "_forkserver_pid", None)
     if pid:
         os.kill(pid, signal.SIGKILL)
 
 
 @contextmanager
-def one_thread_each() -> Iterator[None]:
-    """As torchrun does: the threads of several ranks would fight for the cores. The server of processes inherits it."""
-    given = os.environ.get("OMP_NUM_THREADS")
+def single_omp_thread() -> Iterator[None]:
+    """Default `OMP_NUM_THREADS` to 1 for the fork server, as torchrun does, to avoid oversubscription."""
+    previous = os.environ.get("OMP_NUM_THREADS")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     try:
         yield
     finally:
-        if given is None:
+        if previous is None:
             del os.environ["OMP_NUM_THREADS"]
 
 
 @contextmanager
-def _signals_given_back() -> Iterator[None]:
-    """The launcher takes signals over in the main thread and keeps them."""
+def _restore_signal_handlers() -> Iterator[None]:
+    """Restore the signal handlers on exit, since torchelastic leaves its own installed."""
     name = "TORCHELASTIC_SIGNALS_TO_HANDLE"
     environ = os.environ.get(name)
     main = threading.current_thread() is threading.main_thread()
-    numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT) if main else ()
-    handlers: dict[signal.Signals, Any] = {number: signal.getsignal(number) for number in numbers}
+    signums = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT) if main else ()
+    handlers: dict[signal.Signals, Any] = {signum: signal.getsignal(signum) for signum in signums}
     try:
         yield
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
         os.environ.pop(name, None)
         if environ is not None:
             os.environ[name] = environ
@@ -235,8 +244,8 @@ def _signals_given_back() -> Iterator[None]:
 
 @contextmanager
 def _quiet_launcher() -> Iterator[None]:
-    """What the launcher would log about a failed rank, `RankFailed` says in our own words."""
-    names = [name for name in logging.root.manager.loggerDict if name.startswith(_LOUD)]
+    """Silence torchelastic's failure logs, which duplicate `RankFailed`."""
+    names = [name for name in logging.root.manager.loggerDict if name.startswith(_NOISY_LOGGERS)]
     loggers = [logger for logger in map(logging.getLogger, names) if not logger.disabled]
     for logger in loggers:
         logger.disabled = True

@@ -1,7 +1,7 @@
-"""Sockets of runs on one host: they listen on the loopback device, where only this host reaches them.
+"""Restricts the sockets of single-host runs to the loopback interface.
 
-The store in which ranks meet has no password, and PyTorch lets it listen on all addresses; here it gets a socket that
-listens on one. Gloo, NCCL and tensorpipe listen on the device that a variable names.
+The rendezvous store is unauthenticated and PyTorch binds it to all addresses, so it is given a pre-bound socket. Gloo,
+NCCL and TensorPipe are restricted through environment variables.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStoreInfo,
 )
 
-HOST = "127.0.0.1"
-DEVICE = "lo0" if sys.platform == "darwin" else "lo"
+LOOPBACK_ADDRESS = "127.0.0.1"
+LOOPBACK_INTERFACE = "lo0" if sys.platform == "darwin" else "lo"
 
-INTERFACES = {name: DEVICE for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")}
-"""Variables for ranks that are all on this host; what the user's shell has there is meant for runs on several."""
+LOOPBACK_ENV = {name: LOOPBACK_INTERFACE for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")}
+"""Environment for single-host ranks. It overrides shell values meant for multi-node runs."""
 
 
-def stay_on_host() -> None:
+def default_to_loopback() -> None:
     """Let the groups of this process listen on the loopback device, unless the environment names another."""
-    for name, device in INTERFACES.items():
+    for name, device in LOOPBACK_ENV.items():
         os.environ.setdefault(name, device)
 
 
-class AddressedStore(TCPStore):
-    """PyTorch's store; its server listens on the address that it is made for, and on no other."""
+class BoundTCPStore(TCPStore):
+    """A `TCPStore` whose server listens only on the given address."""
 
     def __init__(
         self,
@@ -43,53 +43,53 @@ class AddressedStore(TCPStore):
         port: int = 0,
         world_size: int | None = None,
         is_master: bool = False,
-        *more: Any,
+        *args: Any,
         **options: Any,
     ) -> None:
-        if is_master and "master_listen_fd" not in options and len(more) < 4:
-            # A server that this process has there already is shared, which is the store's own affair.
+        if is_master and "master_listen_fd" not in options and len(args) < 4:
+            # If this process already has a server on the port, TCPStore shares it.
             with suppress(OSError):
                 port, options["master_listen_fd"] = _listen(host_name, port)
-        super().__init__(host_name, port, world_size, is_master, *more, **options)
+        super().__init__(host_name, port, world_size, is_master, *args, **options)
 
 
 def _listen(host: str, port: int) -> tuple[int, int]:
-    """(port, descriptor) of a socket that listens there; port 0 is a free one."""
+    """Open a listening socket and return its port and file descriptor. Port 0 picks a free one."""
     family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     server = socket.create_server((str(address[0]), port), family=family, backlog=socket.SOMAXCONN)
     return server.getsockname()[1], server.detach()
 
 
-def address_stores() -> None:
-    """Let stores that a program makes, also by `init_process_group("tcp://...")`, listen where they are made for."""
+def patch_tcp_store() -> None:
+    """Replace `TCPStore` with `BoundTCPStore`, including in `init_process_group("tcp://...")`."""
     for name in ("torch.distributed", "torch.distributed.rendezvous"):
-        vars(import_module(name))["TCPStore"] = AddressedStore
+        vars(import_module(name))["TCPStore"] = BoundTCPStore
 
 
-def listening_store(host: str = HOST, port: int = 0) -> Any:
-    """A store with a server, which lives as long as this object."""
-    return AddressedStore(host, port, is_master=True, wait_for_workers=False)
+def create_server_store(host: str = LOOPBACK_ADDRESS, port: int = 0) -> Any:
+    """Return a master store whose server lives as long as the returned object."""
+    return BoundTCPStore(host, port, is_master=True, wait_for_workers=False)
 
 
-class Rendezvous(RendezvousHandler):
-    """One launcher, whose ranks meet in its store: in a new one whenever they begin again.
+class LocalRendezvous(RendezvousHandler):
+    """Single-agent rendezvous that creates a new loopback store for each attempt.
 
     Args:
-        run_id: of the run.
-        meet: is called before each store is made.
+        run_id: Identifier of the run.
+        before_rendezvous: Called before each store is created.
     """
 
-    def __init__(self, run_id: str, meet: Callable[[], None]) -> None:
-        self._run_id, self._meet = run_id, meet
+    def __init__(self, run_id: str, before_rendezvous: Callable[[], None]) -> None:
+        self._run_id, self._before_rendezvous = run_id, before_rendezvous
 
     @property
     def use_agent_store(self) -> bool:
         return True
 
     def next_rendezvous(self) -> RendezvousInfo:
-        self._meet()
-        store = listening_store()
-        return RendezvousInfo(PrefixStore(self._run_id, store), 0, 1, RendezvousStoreInfo(HOST, store.port))
+        self._before_rendezvous()
+        store = create_server_store()
+        return RendezvousInfo(PrefixStore(self._run_id, store), 0, 1, RendezvousStoreInfo(LOOPBACK_ADDRESS, store.port))
 
     def get_backend(self) -> str:
         return "geartrain-loopback"

@@ -1,4 +1,4 @@
-"""`Outcome`: how the processes of a run ended, and the record or the error that it comes to."""
+"""Turns the exits of a run's processes into a run record or an error."""
 
 from __future__ import annotations
 
@@ -9,49 +9,49 @@ from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from geartrain.common.errors import DeadlockError, RankFailed, RunError
-from geartrain.common.usercode.exit_guard import exit_status
-from geartrain.engines.launch.rank_process import LEFT_EARLY, NOT_THERE, Ending, Failure
-from geartrain.engines.launch.watchdog.verdict import Verdict
+from geartrain.common.usercode.exit_guard import describe_exit_status
+from geartrain.engines.launch.rank_process import EARLY_EXIT_CODE, NOT_STARTED, ExitReport, RankFailure
+from geartrain.engines.launch.watchdog.verdict import HangVerdict
 from geartrain.perf.trace.log import RankLog, RunRecord
 
 
 @dataclass
-class Outcome:
-    """How the processes of a run ended.
+class LaunchOutcome:
+    """The exit state of all processes of a run.
 
     Attributes:
-        endings: the word each rank left, if it did.
-        steps: the step each rank was in, or `NO_STEP` or `NOT_THERE`, which are below zero.
-        failed: exit status of the rank that the launcher saw fail first, by rank; below zero for a signal.
-        interrupted: name of the signal that this process got, if it did.
-        lost: exit status of the workers that died and that the others went on without, by rank.
-        verdict: why the run was ended, if that was for want of progress.
-        removed: what was wrong with the lost workers that were ended by the watchdog, by rank.
+        exit_reports: Each rank's exit report, or None if it wrote none.
+        steps: Each rank's last step, or the negative `NO_STEP` or `NOT_STARTED`.
+        failed: Exit code by rank of the first failure seen by the launcher. Negative for a signal.
+        interrupted: Name of the signal this process received, if any.
+        lost: Exit code by rank of dead workers that the run continued without.
+        verdict: The watchdog's diagnosis, if it aborted the run.
+        removed: Fault description by rank of lost workers that the watchdog killed.
         emulation: see `RunRecord`.
     """
 
     roles: tuple[str, ...]
     engine: str = "real"
-    endings: list[Ending | None] = field(default_factory=list)
+    exit_reports: list[ExitReport | None] = field(default_factory=list)
     steps: list[int] = field(default_factory=list)
     failed: dict[int, int] = field(default_factory=dict)
     lost: dict[int, int] = field(default_factory=dict)
     interrupted: str | None = None
-    verdict: Verdict | None = None
+    verdict: HangVerdict | None = None
     removed: Mapping[int, str] = field(default_factory=dict)
     wall: float = 0.0
     link_bytes: dict[str, float] = field(default_factory=dict)
     emulation: dict[str, Any] = field(default_factory=dict)
 
-    def forget(self) -> None:
-        """All ranks begin again: what they had come to is not what the run comes to."""
+    def reset(self) -> None:
+        """Clear the failures of the previous attempt before a restart."""
         self.failed, self.lost, self.removed, self.verdict = {}, {}, {}, None
 
     def record(self) -> RunRecord:
-        """What the ranks wrote down; raises the error that ended the run, if one did, with the record so far."""
-        silent = any(ending is None and rank not in self.lost for rank, ending in enumerate(self.endings))
+        """Return the run record, or raise the error that ended the run with the partial record attached."""
+        unreported = any(report is None and rank not in self.lost for rank, report in enumerate(self.exit_reports))
         try:
-            if self.interrupted is None and (self.failed or self.verdict or silent):
+            if self.interrupted is None and (self.failed or self.verdict or unreported):
                 self._raise()
         except RunError as error:
             error.record = self._record(type(error).__name__)
@@ -60,90 +60,90 @@ class Outcome:
 
     def _record(self, interrupted: str | None) -> RunRecord:
         logs = [
-            RankLog(rank, self.roles[rank]) if ending is None else ending.log
-            for rank, ending in enumerate(self.endings)
+            RankLog(rank, self.roles[rank]) if report is None else report.log
+            for rank, report in enumerate(self.exit_reports)
         ]
         return RunRecord(
             engine=self.engine,
             logs=logs,
-            results=[None if ending is None else ending.result for ending in self.endings],
+            results=[None if report is None else report.result for report in self.exit_reports],
             wall=self.wall,
             virtual=False,
             interrupted=interrupted,
             link_bytes=self.link_bytes,
             emulation=self.emulation,
-            lost={rank: self._how(rank, status) for rank, status in sorted(self.lost.items())},
+            lost={rank: self._describe_exit(rank, status) for rank, status in sorted(self.lost.items())},
         )
 
     def _raise(self) -> None:
         if self.verdict is not None:
             self._raise_verdict(self.verdict)
-        rank = self._culprit()
-        ending, step = self.endings[rank], self.steps[rank] if self.steps[rank] >= 0 else None
-        where, during = f"rank {rank} ({self.roles[rank]})", self._during(rank)
-        if ending is not None and ending.failure is not None:
-            _raise_failure(ending.failure, rank, step, where, during)
-        if ending is not None and ending.how == "stopped" and ending.signal == signal.SIGINT:
+        rank = self._root_cause_rank()
+        report, step = self.exit_reports[rank], self.steps[rank] if self.steps[rank] >= 0 else None
+        where, during = f"rank {rank} ({self.roles[rank]})", self._step_suffix(rank)
+        if report is not None and report.failure is not None:
+            _raise_failure(report.failure, rank, step, where, during)
+        if report is not None and report.status == "stopped" and report.signal == signal.SIGINT:
             self.interrupted = "SIGINT"
             return
-        text = self._how(rank, self.failed.get(rank))
+        text = self._describe_exit(rank, self.failed.get(rank))
         by_itself = not text.startswith("was ")
         advice = "; a rank must return from its program" if by_itself else ""
         raise RankFailed(f"{where} {text}{advice}", rank=rank, step=step)
 
-    def _raise_verdict(self, verdict: Verdict) -> NoReturn:
+    def _raise_verdict(self, verdict: HangVerdict) -> NoReturn:
         if verdict.rank is None:
             raise DeadlockError(verdict.text)
         step = self.steps[verdict.rank]
         raise RankFailed(verdict.text, rank=verdict.rank, step=step if step >= 0 else None)
 
-    def _during(self, rank: int) -> str:
+    def _step_suffix(self, rank: int) -> str:
         return "" if self.steps[rank] < 0 else f" in step {self.steps[rank]}"
 
-    def _how(self, rank: int, status: int | None) -> str:
-        """How a rank ended that did not raise: "was killed by SIGKILL in step 3"."""
-        ending = self.endings[rank]
+    def _describe_exit(self, rank: int, status: int | None) -> str:
+        """Describe the exit of a rank that did not raise, such as "was killed by SIGKILL in step 3"."""
+        report = self.exit_reports[rank]
         if rank in self.removed:
             text = self.removed[rank]
-        elif ending is not None and ending.how == "stopped":
-            text = f"was stopped by {signal.Signals(ending.signal).name}"
+        elif report is not None and report.status == "stopped":
+            text = f"was stopped by {signal.Signals(report.signal).name}"
         elif status is not None and status < 0:
             text = f"was killed by {signal.Signals(-status).name}"
-        elif status == LEFT_EARLY:
+        elif status == EARLY_EXIT_CODE:
             text = "left early, by os._exit(0)"
         elif status:
             text = f"left early, with exit status {status}"
         else:
             text = "ended without an error message"
-        return text + self._during(rank)
+        return text + self._step_suffix(rank)
 
-    def _culprit(self) -> int:
-        """The rank to name: one that vanished, else one that raised by itself, was stopped, or lost touch."""
-        silent = [rank for rank, ending in enumerate(self.endings) if ending is None and rank not in self.lost]
-        seen = [rank for rank in self.failed if rank in silent]
-        there = [rank for rank in silent if self.steps[rank] != NOT_THERE]
+    def _root_cause_rank(self) -> int:
+        """Return the rank to blame: one that vanished, raised, was stopped or lost a peer, in that order."""
+        unreported = [rank for rank, report in enumerate(self.exit_reports) if report is None and rank not in self.lost]
+        seen = [rank for rank in self.failed if rank in unreported]
+        started = [rank for rank in unreported if self.steps[rank] != NOT_STARTED]
         raised = sorted(
-            (ending.failure.lost, ending.failure.when, rank)
-            for rank, ending in enumerate(self.endings)
-            if ending is not None and ending.failure is not None
+            (report.failure.peer_lost, report.failure.timestamp, rank)
+            for rank, report in enumerate(self.exit_reports)
+            if report is not None and report.failure is not None
         )
         by_itself = [rank for lost, _, rank in raised if not lost]
-        stopped = [rank for rank in self.failed if (ending := self.endings[rank]) and ending.how == "stopped"]
-        choices = [*seen, *by_itself, *stopped, *there, *(rank for *_, rank in raised), *silent]
+        stopped = [rank for rank in self.failed if (report := self.exit_reports[rank]) and report.status == "stopped"]
+        choices = [*seen, *by_itself, *stopped, *started, *(rank for *_, rank in raised), *unreported]
         return choices[0]
 
 
-def _raise_failure(failure: Failure, rank: int, step: int | None, where: str, during: str) -> None:
-    lane = f", lane {failure.lane!r}," if failure.lane else ""
+def _raise_failure(failure: RankFailure, rank: int, step: int | None, where: str, during: str) -> None:
+    task = f", lane {failure.task_name!r}," if failure.task_name else ""
     trace = "".join(f"  {line}\n" for line in failure.trace.splitlines()).rstrip()
     if failure.error is not None:
         error: BaseException = pickle.loads(failure.error)
-        error.add_note(f"raised on {where}{lane}{during}:\n{trace}")
+        error.add_note(f"raised on {where}{task}{during}:\n{trace}")
         raise error
     if failure.kind == "SystemExit":
-        text = f"{where}{lane} left early{during}, with {exit_status(failure.message)}"
+        text = f"{where}{task} left early{during}, with {describe_exit_status(failure.message)}"
     else:
-        text = f"{where}{lane} raised {failure.kind}{during}: {failure.message}"
-    if failure.lost:
+        text = f"{where}{task} raised {failure.kind}{during}: {failure.message}"
+    if failure.peer_lost:
         text += "\n  it lost the connection to another rank, or the ranks did not make the same calls"
     raise RankFailed(f"{text}\n{trace}", rank=rank, step=step)

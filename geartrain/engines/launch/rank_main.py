@@ -14,4 +14,4 @@ if __name__ == "__main__":
     setting, job = pickle.loads(Path(sys.argv[1]).read_bytes())
     spawn.prepare(setting)
     run_rank(job)
-    os._exit(0)  # what is loaded need not be put in order
+    os._exit(0)  # Skip interpreter teardown.

@@ -1,4 +1,4 @@
-"""`Recorder`: what a rank of real processes writes its log with: the clock, the lane it is on, the open operations."""
+"""Records the log of a rank that runs as a real process."""
 
 from __future__ import annotations
 
@@ -9,73 +9,73 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
 
-from geartrain.engines.launch.device_times import DeviceTimes
-from geartrain.perf.trace.log import Blocked, OpKey, RankLog
+from geartrain.engines.launch.device_times import DeviceTimestamps
+from geartrain.perf.trace.log import BlockedInterval, OpKey, RankLog
 
 
-class Surroundings(Protocol):
-    """What an engine puts around a rank: a device that computes beside the process, counters of its wires."""
+class EngineHooks(Protocol):
+    """Engine callbacks around a rank, such as for an emulated device or link counters."""
 
     def wait_for_device(self) -> None:
-        """Stand still until the device has done what the calling lane gave it."""
+        """Block until the device has finished the calling thread's work."""
 
     def resume(self) -> None:
-        """The calling lane goes on after standing still; its device had nothing to do meanwhile."""
+        """Notify that the calling thread resumes after a stall, during which its device was idle."""
 
-    def enter_lane(self) -> None:
-        """The calling thread is a lane that begins."""
+    def enter_task(self) -> None:
+        """Notify that the calling thread is a newly started background task."""
 
     def begin_program(self) -> None:
-        """All ranks are there and the program begins; called by one rank."""
+        """Notify that all ranks are ready and the program starts. Only one rank calls this."""
 
     def begin_step(self) -> None: ...
 
     def end_step(self) -> dict[str, float]:
-        """What a step's record shall hold besides."""
+        """Return extra values to store in the step's record."""
 
 
-class _LaneName(threading.local):
+class _TaskName(threading.local):
     name: str = ""
 
 
 class Recorder:
-    """One rank's log and the clock that its times are taken from.
+    """Holds one rank's log and the clock for its timestamps.
 
     Seconds count from a moment that all ranks of a host share: CLOCK_MONOTONIC is the same in all its processes.
 
     Attributes:
         log: what has been written so far.
         recording: False while the engine sets up, so that its own operations stay out of the log.
-        lost: the first error of an operation with other ranks. A rank that fails with it was probably not the cause.
-        surroundings: what the engine put around the rank, if anything.
-        device_times: of a rank that computes on a CUDA device.
-        on_clock: called when seconds count from another moment.
-        before_snapshot: called before the log is taken, to look once more at what was still in flight.
-        waits: what each lane that stands still waits for; the main one is "".
-        lanes: name of each lane but the main one -> id of its thread.
-        arrivals: how often the rank has got what it waited for.
+        comm_error: The first communication error. A rank that fails with it is probably not the root cause.
+        engine_hooks: The engine's callbacks, if any.
+        device_times: CUDA event timer, if the rank uses a GPU.
+        on_clock: Called when the time origin changes.
+        before_snapshot: Callbacks that poll in-flight operations before a snapshot.
+        waits: Current wait of each blocked task. The main thread is "".
+        task_threads: Native thread ID of each background task, by name.
+        arrivals: Number of waits that have been satisfied.
     """
 
     def __init__(self, log: RankLog, origin: float | None = None) -> None:
         self.log, self.origin = log, time.monotonic() if origin is None else origin
         self.recording = True
-        self.lost: BaseException | None = None
-        self.surroundings: Surroundings | None = None
-        self.device_times: DeviceTimes | None = None
+        self.comm_error: BaseException | None = None
+        self.engine_hooks: EngineHooks | None = None
+        self.device_times: DeviceTimestamps | None = None
         self.on_clock: Callable[[float], None] = lambda origin: None
         self.before_snapshot: list[Callable[[], None]] = []
-        self.waits: dict[str, Blocked] = {}
-        self.lanes: dict[str, int] = {}
+        self.waits: dict[str, BlockedInterval] = {}
+        self.task_threads: dict[str, int] = {}
         self.arrivals = 0
-        self._lane = _LaneName()
+        self._task = _TaskName()
 
     @property
     def progress(self) -> tuple[int, ...]:
-        """Changes whenever a lane posts an operation, begins a step or gets what it has waited for."""
+        """Counters that change whenever the rank posts an operation, begins a step or completes a wait."""
         return len(self.log.ops), len(self.log.steps), self.arrivals
 
     def set_clock(self, origin: float) -> None:
-        """Let seconds count from another moment of the monotonic clock."""
+        """Set the time origin, in seconds on the monotonic clock."""
         self.origin = origin
         self.on_clock(origin)
 
@@ -83,39 +83,39 @@ class Recorder:
         """Seconds since the run began."""
         return time.monotonic() - self.origin
 
-    def stamp(self, thing: object, name: str) -> None:
-        """Write the time into an attribute: the host's, corrected later to the device's where that computes."""
-        setattr(thing, name, self.now())
+    def stamp(self, target: object, name: str) -> None:
+        """Set attribute `name` of `target` to the host time, later corrected to device time on a GPU."""
+        setattr(target, name, self.now())
         if self.device_times is not None:
-            self.device_times.stamp(thing, name)
+            self.device_times.stamp(target, name)
 
     @property
-    def lane(self) -> str:
-        """The lane that the calling thread is; "" is the main one."""
-        return self._lane.name
+    def task_name(self) -> str:
+        """Name of the calling background task, or "" on the main thread."""
+        return self._task.name
 
-    def enter_lane(self, name: str) -> None:
-        """Say that the calling thread is a lane."""
-        self._lane.name = name
-        self.lanes[name] = threading.get_native_id()
-        if self.surroundings is not None:
-            self.surroundings.enter_lane()
+    def enter_task(self, name: str) -> None:
+        """Register the calling thread as the background task `name`."""
+        self._task.name = name
+        self.task_threads[name] = threading.get_native_id()
+        if self.engine_hooks is not None:
+            self.engine_hooks.enter_task()
 
     def wait_for_device(self) -> None:
-        """Before anybody is told of a result: wait for the device that computes it, where there is one."""
-        if self.surroundings is not None:
-            self.surroundings.wait_for_device()
+        """Wait for the emulated device, if any, before a result becomes visible to others."""
+        if self.engine_hooks is not None:
+            self.engine_hooks.wait_for_device()
 
     def resume(self) -> None:
-        """After standing still."""
-        if self.surroundings is not None:
-            self.surroundings.resume()
+        """Notify the engine that the calling thread is no longer blocked."""
+        if self.engine_hooks is not None:
+            self.engine_hooks.resume()
 
     @contextmanager
     def blocked(self, what: str, key: OpKey | None = None) -> Iterator[None]:
-        """What runs inside is standing still. The entry is open from the start, so a log cut short shows it too."""
+        """Record the enclosed code as blocked time. It is logged on entry, so aborted runs show it too."""
         self.wait_for_device()
-        entry = Blocked(self.now(), -1.0, key, self.lane, what)
+        entry = BlockedInterval(self.now(), -1.0, key, self.task_name, what)
         if self.recording:
             self.log.blocked.append(entry)
         self.waits[entry.lane] = entry
@@ -127,11 +127,11 @@ class Recorder:
             self.resume()
 
     def snapshot(self) -> RankLog:
-        """A copy of the log that no lane can grow while it is written to a file."""
-        for look in self.before_snapshot:
-            look()
+        """Return a copy of the log that is safe to serialize while other threads run."""
+        for callback in self.before_snapshot:
+            callback()
         if self.device_times is not None:
-            self.device_times.settle()
+            self.device_times.flush()
         log = self.log
         return replace(
             log,

@@ -1,7 +1,7 @@
-"""What ranks do when all of them begin again: a training goes on from its last checkpoint.
+"""Rank-side handling of restarts, which resumes a training from its last checkpoint.
 
-The first rank tells the parent, in files of the run's folder, when it began and from where. A
-script goes on by itself, as under torchrun; of it any rank says when it last saved something.
+Rank 0 reports its start time and step to the parent through the run folder. Scripts resume themselves, as under
+torchrun, and any rank reports when it last saved.
 """
 
 from __future__ import annotations
@@ -15,61 +15,61 @@ from typing import Any
 import torch
 
 from geartrain.engines.launch.rank_process import RankProcess
-from geartrain.training.checkpoint.manager import last_sound, read_info
-from geartrain.training.trainer import Training
+from geartrain.training.checkpoint.manager import find_last_valid_checkpoint, read_checkpoint_metadata
+from geartrain.training.trainer import Trainer
 
-BEGUN, SAVED = "begun", "saved"
-"""Names of the files: a `Begun`, and a moment on the run's clock."""
+ATTEMPT_START_FILE, LAST_SAVE_FILE = "begun", "saved"
+"""Names of the files that hold an `AttemptStart` and the time of the last save."""
 
 
 @dataclass(frozen=True)
-class Begun:
-    """How an attempt to run a program began.
+class AttemptStart:
+    """The point from which an attempt started.
 
     Attributes:
-        moment: on the run's clock.
-        step: the first one that it took.
-        kept: up to when the work of earlier attempts was saved.
-        logs: folder with what ranks of a training have written down up to their checkpoints.
+        start_time: Seconds on the run's clock.
+        step: First step of the attempt.
+        checkpoint_time: Time up to which the work of earlier attempts was saved.
+        log_folder: Folder with the rank logs saved at checkpoints.
     """
 
-    moment: float
+    start_time: float
     step: int = 0
-    kept: float = 0.0
-    logs: str | None = None
+    checkpoint_time: float = 0.0
+    log_folder: str | None = None
 
 
-def go_on(main: Callable[..., Any], rank: RankProcess, store: Any) -> Callable[..., Any]:
-    """The program of a rank; of a training that begins again, the same from its last checkpoint. All ranks call it."""
-    if not isinstance(main, Training) or main.checkpoints is None:
-        _tell(rank, Begun(rank.recorder.now()))
+def resume_program(main: Callable[..., Any], rank: RankProcess, store: Any) -> Callable[..., Any]:
+    """Return `main`, set to resume from its last valid checkpoint after a restart. Call on all ranks."""
+    if not isinstance(main, Trainer) or main.checkpoints is None:
+        _report_start(rank, AttemptStart(rank.recorder.now()))
         return main
-    plan = main.checkpoints
+    config = main.checkpoints
     if rank.attempt:
         if rank.rank == 0:
-            found = last_sound(plan.folder)[0] or plan.resume
-            store.set("go on", json.dumps([str(found) if found else None, rank.recorder.now()]))
-        path, moment = json.loads(store.get("go on"))
-        plan = replace(plan, resume=Path(path) if path else None, moment=moment)
-    saved = read_info(plan.resume) if plan.resume and rank.rank == 0 else None
-    kept = saved.moment if saved else 0.0
-    begun = kept if plan.moment is None else plan.moment
-    _tell(rank, Begun(begun, saved.step if saved else 0, kept, str(plan.folder)))
-    return replace(main, checkpoints=plan)
+            latest = find_last_valid_checkpoint(config.folder)[0] or config.resume
+            store.set("go on", json.dumps([str(latest) if latest else None, rank.recorder.now()]))
+        path, resume_time = json.loads(store.get("go on"))
+        config = replace(config, resume=Path(path) if path else None, resume_time=resume_time)
+    checkpoint = read_checkpoint_metadata(config.resume) if config.resume and rank.rank == 0 else None
+    checkpoint_time = checkpoint.moment if checkpoint else 0.0
+    start = checkpoint_time if config.resume_time is None else config.resume_time
+    _report_start(rank, AttemptStart(start, checkpoint.step if checkpoint else 0, checkpoint_time, str(config.folder)))
+    return replace(main, checkpoints=config)
 
 
-def go_on_as_script(rank: RankProcess) -> None:
-    """Say that a script begins and, from now on, when it has saved something."""
-    _tell(rank, Begun(rank.recorder.now()))
+def track_script_saves(rank: RankProcess) -> None:
+    """Report a script's start and patch `torch.save` to report the time of each save."""
+    _report_start(rank, AttemptStart(rank.recorder.now()))
     save = torch.save
 
-    def save_and_tell(*args: Any, **options: Any) -> None:
+    def save_and_report(*args: Any, **options: Any) -> None:
         save(*args, **options)
-        rank.tell(SAVED, repr(rank.recorder.now()))
+        rank.write_run_file(LAST_SAVE_FILE, repr(rank.recorder.now()))
 
-    torch.save = save_and_tell
+    torch.save = save_and_report
 
 
-def _tell(rank: RankProcess, begun: Begun) -> None:
+def _report_start(rank: RankProcess, start: AttemptStart) -> None:
     if rank.rank == 0:
-        rank.tell(BEGUN, json.dumps(asdict(begun)))
+        rank.write_run_file(ATTEMPT_START_FILE, json.dumps(asdict(start)))

@@ -1,4 +1,4 @@
-"""Signals that end a program become errors in the process that waits for ranks."""
+"""Converts termination signals into exceptions in the process that supervises the ranks."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ _SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 @contextmanager
-def signals_raised(error: Callable[[str], BaseException]) -> Iterator[None]:
-    """Signals that end a program become errors here, so that the record so far is kept; only in the main thread.
+def raise_on_signals(error: Callable[[str], BaseException]) -> Iterator[None]:
+    """Raise on SIGTERM, SIGHUP or SIGQUIT so that the partial record is kept. Main thread only.
 
     Args:
-        error: makes what is raised, from a name like "SIGTERM".
+        error: Creates the exception from a signal name such as "SIGTERM".
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
-    def received(number: int, frame: Any) -> None:
-        raise error(signal.Signals(number).name)
+    def on_signal(signum: int, frame: Any) -> None:
+        raise error(signal.Signals(signum).name)
 
-    before = {number: signal.signal(number, received) for number in _SIGNALS}
+    previous_handlers = {signum: signal.signal(signum, on_signal) for signum in _SIGNALS}
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)

@@ -1,4 +1,4 @@
-"""`RealContext`: a rank that is a process. Its lanes are threads, its clock is the host's."""
+"""The `Context` of a rank that is a real process, with threads and wall-clock time."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.seeding import stream_seed
+from geartrain.common.seeding import derive_seed
 from geartrain.engines.launch.control_plane import RealControlPlane
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.real.datagrams import RealDatagrams
-from geartrain.engines.real.shared_memory import machine_memory
+from geartrain.engines.real.shared_memory import create_shared_tensor
 from geartrain.perf.trace.log import Span, StepMark
-from geartrain.training.core.context import Context, Lane, Pending, Queue, Receiver
+from geartrain.training.core.context import BackgroundTask, Context, Queue, Receiver, Waitable
 from geartrain.training.core.datagrams import Datagrams
 
-_POLL = 0.0005  # seconds between looks at things that cannot call back; chosen
+_POLL_INTERVAL = 0.0005  # Seconds between polls of objects that cannot notify; chosen.
 
 
 class RealClock:
-    """The host's clock, from the moment at which all ranks were there."""
+    """Wall-clock time in seconds since all ranks were ready."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -44,7 +44,7 @@ class RealClock:
 
 
 class RealTrace:
-    """Spans and counts, straight into the log."""
+    """Writes spans and counters directly to the rank's log."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder, self._lock = recorder, threading.Lock()
@@ -56,7 +56,7 @@ class RealTrace:
             yield
         finally:
             if self._recorder.recording:
-                self._recorder.log.spans.append(Span(begin, self._recorder.now(), name, self._recorder.lane))
+                self._recorder.log.spans.append(Span(begin, self._recorder.now(), name, self._recorder.task_name))
 
     def count(self, name: str, value: float) -> None:
         counts = self._recorder.log.counts
@@ -65,7 +65,7 @@ class RealTrace:
 
 
 class RealQueue(Queue):
-    """Items between lanes. All queues and lanes of a rank share one condition, so that one can wait for any of them."""
+    """Queue between a rank's threads. All share one condition variable, which enables `wait_any`."""
 
     def __init__(self, ctx: RealContext) -> None:
         self._ctx, self._items = ctx, deque[Any]()
@@ -84,12 +84,12 @@ class RealQueue(Queue):
             return self._items.popleft()
 
     def ready(self) -> bool:
-        self._ctx.recorder.wait_for_device()  # a look sees what has come by the time that the device has got so far
+        self._ctx.recorder.wait_for_device()  # Poll only once the device has caught up.
         return bool(self._items)
 
 
-class RealLane(Lane):
-    """A thread. It never keeps the process alive: the rank joins the lanes that are not daemons at its end."""
+class RealBackgroundTask(BackgroundTask):
+    """Background task on a daemon thread. The rank joins non-daemon tasks itself when it finishes."""
 
     def __init__(self, ctx: RealContext, fn: Callable[[], None], name: str, daemon: bool) -> None:
         self.name, self.daemon = name, daemon
@@ -100,15 +100,15 @@ class RealLane(Lane):
 
     def _run(self) -> None:
         ctx = self._ctx
-        ctx.recorder.enter_lane(self.name)
+        ctx.recorder.enter_task(self.name)
         torch.set_num_threads(1)  # a new thread starts with the default of the host
         if ctx.device.type == "cuda":
             torch.cuda.set_device(ctx.device)
         try:
             self._fn()
         except BaseException as error:
-            # What a daemon lane is blocked in breaks when ranks leave; if one is lost before, that is seen elsewhere.
-            if not (self.daemon and (ctx.leaving or error is ctx.recorder.lost)):
+            # Daemon tasks fail harmlessly at shutdown, and lost ranks are reported elsewhere.
+            if not (self.daemon and (ctx.shutting_down or error is ctx.recorder.comm_error)):
                 ctx.fail(error)
         with ctx.changed:
             self._ended = True
@@ -128,18 +128,16 @@ def _no_store(name: str) -> Any:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RankSettings:
-    """Which rank this is, and what the engine lends it.
+class RankConfig:
+    """A rank's identity and the callbacks that its engine provides.
 
     Attributes:
         rank, world_size, num_workers, role, device, seed, nodes: see `Context`.
-        make_group: (name, ranks) -> a group of these ranks of all, entered into the tables; None if this rank is not
-            one of them.
-        make_store: a part of the run's store by its name, over a connection of its own; a `Training` and datagrams
-            need it.
-        fail: ends the rank because of an error, from any lane; does not return.
-        on_step: is told the step that begins.
-        elastic: whether the others go on when a worker is lost.
+        make_group: Creates and registers a group from `(name, global ranks)`. Returns None on non-members.
+        make_store: Returns the run's store under a prefix, on a new connection. Required by `Trainer` and datagrams.
+        fail: Terminates the rank with an error from any thread. Does not return.
+        on_step: Called with the index of each step as it begins.
+        elastic: Whether the run continues when a worker is lost.
     """
 
     rank: int
@@ -157,30 +155,30 @@ class RankSettings:
 
 
 class RealContext(Context):
-    """See `Context`.
+    """`Context` implementation for real processes.
 
     Attributes:
-        changed: is notified whenever a queue gets an item or a lane ends.
-        leaving: True once this rank has done all it had to.
+        changed: Condition notified when a queue gets an item or a background task ends.
+        shutting_down: Whether this rank has finished its work.
     """
 
     def __init__(
-        self, settings: RankSettings, recorder: Recorder, workers: dist.ProcessGroup | None, everyone: dist.ProcessGroup
+        self, config: RankConfig, recorder: Recorder, workers: dist.ProcessGroup | None, everyone: dist.ProcessGroup
     ) -> None:
-        self.rank, self.world_size, self.num_workers = settings.rank, settings.world_size, settings.num_workers
-        self.role, self.device, self.seed, self.meta = settings.role, settings.device, settings.seed, False
-        self.nodes = settings.nodes
+        self.rank, self.world_size, self.num_workers = config.rank, config.world_size, config.num_workers
+        self.role, self.device, self.seed, self.meta = config.role, config.device, config.seed, False
+        self.nodes = config.nodes
         if workers is not None:
             self.workers = workers
         self.everyone = everyone
         self.recorder = recorder
         self.clock, self.trace = RealClock(recorder), RealTrace(recorder)
-        self.fail, self.changed, self.leaving = settings.fail, threading.Condition(), False
-        self._settings = settings
+        self.fail, self.changed, self.shutting_down = config.fail, threading.Condition(), False
+        self._config = config
         self._rngs: dict[str, torch.Generator] = {}
-        self.control_plane = RealControlPlane(self, recorder, self._rngs, settings.make_store, settings.elastic)
+        self.control_plane = RealControlPlane(self, recorder, self._rngs, config.make_store, config.elastic)
         self._shared: dict[str, Tensor] = {}
-        self._lanes: list[RealLane] = []
+        self._tasks: list[RealBackgroundTask] = []
         self._num_groups = self._num_datagrams = self._num_memories = 0
         self._lock = threading.Lock()
 
@@ -188,33 +186,35 @@ class RealContext(Context):
         with self._lock:
             if purpose not in self._rngs:
                 generator = torch.Generator(self.device)
-                self._rngs[purpose] = generator.manual_seed(stream_seed(self.seed, self.rank, purpose))
+                self._rngs[purpose] = generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
             return self._rngs[purpose]
 
     def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
         name = f"group-{self._num_groups}"
         self._num_groups += 1
-        return self._settings.make_group(name, tuple(ranks))
+        return self._config.make_group(name, tuple(ranks))
 
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> Lane:
-        lane = RealLane(self, fn, name, daemon)
-        self._lanes.append(lane)
-        return lane
+    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+        task = RealBackgroundTask(self, fn, name, daemon)
+        self._tasks.append(task)
+        return task
 
     def queue(self) -> Queue:
         return RealQueue(self)
 
-    def wait_any(self, pending: Sequence[Pending], deadline: float | None = None) -> int | None:
-        def first() -> int | None:
-            return next((index for index, one in enumerate(pending) if one.ready()), None)
+    def wait_any(self, pending: Sequence[Waitable], deadline: float | None = None) -> int | None:
+        def first_ready() -> int | None:
+            return next((index for index, item in enumerate(pending) if item.ready()), None)
 
         self.recorder.wait_for_device()
-        calls_back = all(isinstance(one, RealQueue | RealLane | Receiver) for one in pending)
+        all_notify = all(isinstance(item, RealQueue | RealBackgroundTask | Receiver) for item in pending)
         with self.changed:
-            if (found := first()) is None:
-                self.wait_until(lambda: first() is not None, deadline, "any", None if calls_back else _POLL)
-                found = first()
-        return found
+            if (ready_index := first_ready()) is None:
+                self.wait_until(
+                    lambda: first_ready() is not None, deadline, "any", None if all_notify else _POLL_INTERVAL
+                )
+                ready_index = first_ready()
+        return ready_index
 
     def recv_any(self, buffer: Tensor, group: dist.ProcessGroup, tag: int = 0) -> int:
         source = dist.recv(buffer, group=group, tag=tag)
@@ -223,7 +223,7 @@ class RealContext(Context):
     def datagrams(self, size: int) -> Datagrams:
         name = f"datagrams-{self._num_datagrams}"
         self._num_datagrams += 1
-        return RealDatagrams(name, self._settings.make_store(name), self.recorder, self.rank, self.world_size, size)
+        return RealDatagrams(name, self._config.make_store(name), self.recorder, self.rank, self.world_size, size)
 
     def shared(self, name: str, like: Tensor) -> Tensor:
         with self._lock:
@@ -231,22 +231,22 @@ class RealContext(Context):
                 self._shared[name] = like.detach().clone()
             return self._shared[name]
 
-    def machine_memory(self, like: Tensor) -> Tensor:
+    def node_shared_tensor(self, like: Tensor) -> Tensor:
         name = f"memory-{self._num_memories}"
         self._num_memories += 1
-        mates = [rank for rank in range(self.num_workers) if self.nodes[rank] == self.nodes[self.rank]]
-        return machine_memory(self._settings.make_store(name), self.rank, mates, like)
+        local_ranks = [rank for rank in range(self.num_workers) if self.nodes[rank] == self.nodes[self.rank]]
+        return create_shared_tensor(self._config.make_store(name), self.rank, local_ranks, like)
 
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         steps = self.recorder.log.steps
         if not self.recorder.recording:
             return
         self.recorder.wait_for_device()
-        around = self.recorder.surroundings
+        hooks = self.recorder.engine_hooks
         if phase == "begin":
-            self._settings.on_step(step)
-            if around is not None:
-                around.begin_step()
+            self._config.on_step(step)
+            if hooks is not None:
+                hooks.begin_step()
             steps.append(StepMark(step, self.recorder.now(), values=dict(values)))
             self.recorder.stamp(steps[-1], "begin")
             return
@@ -254,26 +254,28 @@ class RealContext(Context):
         if mark is None:
             raise ValueError(f"step {step} ends without having begun; mark its begin first")
         self.recorder.stamp(mark, "end")
-        mark.values.update(values, **(around.end_step() if around is not None else {}))
+        mark.values.update(values, **(hooks.end_step() if hooks is not None else {}))
 
     def wait_until(
-        self, condition: Callable[[], bool], deadline: float | None, what: str, poll: float | None = None
+        self, condition: Callable[[], bool], deadline: float | None, reason: str, poll: float | None = None
     ) -> bool:
-        """Stand still, holding `changed`, until the condition is true; False when the deadline came first."""
+        """Block until `condition()` holds, or return False at `deadline`. The caller must hold `changed`."""
         if condition():
             return True
-        with self.recorder.blocked(what):
+        with self.recorder.blocked(reason):
             while not condition():
-                left = None if deadline is None else deadline - self.clock.now()
-                if left is not None and left <= 0:
+                remaining = None if deadline is None else deadline - self.clock.now()
+                if remaining is not None and remaining <= 0:
                     return False
-                self.changed.wait(min(left, poll) if left is not None and poll is not None else left or poll)
+                self.changed.wait(
+                    min(remaining, poll) if remaining is not None and poll is not None else remaining or poll
+                )
         self.recorder.arrivals += 1
         return True
 
     def finish(self) -> None:
-        """Wait for this rank's lanes; then the daemon lanes may break off without harm."""
-        for lane in self._lanes:
-            if not lane.daemon:
-                lane.join()
-        self.leaving = True
+        """Join the non-daemon tasks. Errors in daemon tasks are ignored from then on."""
+        for task in self._tasks:
+            if not task.daemon:
+                task.join()
+        self.shutting_down = True

@@ -1,11 +1,11 @@
-"""Datagrams over UDP sockets: of processes on one host, or in namespaces of an emulated cluster.
+"""UDP datagrams between processes on one host or in an emulated cluster's namespaces.
 
-Each endpoint has a port of its own on the interface that gloo uses, too; addresses are exchanged in the run's store.
-Buffers are as large as the kernel grants: what finds no room in them is lost. A sender waits as long as its own wire
-holds it back; what could not be sent in `_STUCK` seconds is lost as well.
+Each endpoint binds its own port on gloo's interface and publishes it in the run's store. Socket buffers are as large as
+the kernel allows, and packets that overflow them are lost. Senders block under backpressure and drop what cannot be
+sent within `_SEND_TIMEOUT`.
 
-A protocol in Python takes about as long for one packet as for sixteen. So a receiver waits for `enough` packets where,
-at the rate at which they came last, that takes `_MOMENT` at most, as network cards do before they interrupt.
+In Python, one packet costs about as much as sixteen. A receiver therefore waits up to `_MAX_COALESCE_DELAY` for more
+packets if the recent arrival rate justifies it, like interrupt coalescing in a NIC.
 """
 
 from __future__ import annotations
@@ -25,27 +25,30 @@ import numpy as np
 from pyroute2 import IPRoute
 
 from geartrain.engines.launch.recorder import Recorder
-from geartrain.engines.real.udp import MOST, packet_socket
-from geartrain.perf.trace.log import Op
+from geartrain.engines.real.udp import MAX_PACKETS_PER_CALL, make_packet_socket
+from geartrain.perf.trace.log import CommOp
 from geartrain.training.core.datagrams import Datagrams, Packets
 
-_BUFFER = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
+_BUFFER_BYTES = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
 _GET_ADDRESS = 0x8915  # SIOCGIFADDR
-_FORCED = {socket.SO_RCVBUF: 33, socket.SO_SNDBUF: 32}  # SO_RCVBUFFORCE, SO_SNDBUFFORCE: beyond the system's limit
+_FORCE_OPTIONS = {
+    socket.SO_RCVBUF: 33,
+    socket.SO_SNDBUF: 32,
+}  # SO_RCVBUFFORCE, SO_SNDBUFFORCE: beyond the system's limit
 _OVERHEAD = 512  # bytes that the kernel counts for a packet besides; it rounds its memory up to a power of two, too
-_STUCK, _PAUSE = 1.0, 1e-4  # seconds; chosen
+_SEND_TIMEOUT, _RETRY_DELAY = 1.0, 1e-4  # seconds; chosen
 _IP_UDP = 28
-_MOMENT = 2e-3  # seconds; chosen
-_TOGETHER = 0.05  # seconds within which sends outside operations are one entry of the log; chosen
+_MAX_COALESCE_DELAY = 2e-3  # seconds; chosen
+_LOG_MERGE_WINDOW = 0.05  # seconds within which sends outside operations are one entry of the log; chosen
 
 
 class RealDatagrams(Datagrams):
-    """See `Datagrams` and the module.
+    """`Datagrams` implementation over a UDP socket.
 
     Args:
-        name: of the endpoint, the same on all ranks.
-        store: a part of the run's store for it.
-        recorder: of this rank.
+        name: Endpoint name, the same on all ranks.
+        store: Prefixed store for exchanging addresses.
+        recorder: This rank's recorder.
         rank, world_size: see `Context`.
         size: bytes of the longest packet.
     """
@@ -57,98 +60,98 @@ class RealDatagrams(Datagrams):
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         interface = os.environ.get("GLOO_SOCKET_IFNAME", "lo")
         self._sock.bind((_address(interface), 0))
-        _enlarge(self._sock, socket.SO_SNDBUF)
-        room = _enlarge(self._sock, socket.SO_RCVBUF) * size // (2 * (size + _OVERHEAD))
-        store.set(str(rank), json.dumps([*self._sock.getsockname(), room, _piece(interface, size)]))
-        told = [json.loads(store.get(str(other))) for other in range(world_size)]
-        self.room = min(room for _, _, room, _ in told)
-        addresses = [(host, port) for host, port, *_ in told]
-        self._packets = packet_socket(self._sock, addresses, min(piece for *_, piece in told))
-        self._buffer = np.empty((2 * MOST, -(-size // 8) * 8), np.uint8)
-        self._lengths = np.zeros(2 * MOST, np.uint32)
-        self._rate, self._counted = 0.0, recorder.now()
+        _enlarge_buffer(self._sock, socket.SO_SNDBUF)
+        capacity = _enlarge_buffer(self._sock, socket.SO_RCVBUF) * size // (2 * (size + _OVERHEAD))
+        store.set(str(rank), json.dumps([*self._sock.getsockname(), capacity, _max_gso_size(interface, size)]))
+        endpoints = [json.loads(store.get(str(other))) for other in range(world_size)]
+        self.receive_buffer_bytes = min(capacity for _, _, capacity, _ in endpoints)
+        addresses = [(host, port) for host, port, *_ in endpoints]
+        self._packets = make_packet_socket(self._sock, addresses, min(gso_size for *_, gso_size in endpoints))
+        self._buffer = np.empty((2 * MAX_PACKETS_PER_CALL, -(-size // 8) * 8), np.uint8)
+        self._lengths = np.zeros(2 * MAX_PACKETS_PER_CALL, np.uint32)
+        self._rate, self._rate_updated_at = 0.0, recorder.now()
         self._readable, self._writable = select.poll(), select.poll()
         self._readable.register(self._sock, select.POLLIN)
         self._writable.register(self._sock, select.POLLOUT)
-        self._operation: Op | None = None
-        self._last: Op | None = None
+        self._operation: CommOp | None = None
+        self._last: CommOp | None = None
         self._num_operations = self._num_sends = 0
 
     def send(self, targets: Sequence[int], packets: Packets) -> None:
         if not len(packets) or not targets:
             return
         self._recorder.wait_for_device()
-        op = self._operation or self._sending(packets.nbytes)
+        op = self._operation or self._standalone_send_op(packets.nbytes)
         op.nbytes += packets.nbytes * len(targets)
         op.messages += len(packets) * len(targets)
         for target in targets:
             self._send(target, packets)
 
     def _send(self, target: int, packets: Packets) -> None:
-        """Send, waiting as long as the system takes nothing: the socket is full, or what lies behind it is."""
-        since = self._recorder.now()
+        """Send `packets`, retrying while the socket or link is full and dropping them on timeout."""
+        last_progress = self._recorder.now()
         while len(packets):
             sent = self._packets.send(target, packets)
             packets, now = packets[sent:], self._recorder.now()
             if sent:
-                since = now
-            elif now - since > _STUCK:
+                last_progress = now
+            elif now - last_progress > _SEND_TIMEOUT:
                 return
             else:
-                self._writable.poll(1000 * _STUCK)
-                time.sleep(_PAUSE)
+                self._writable.poll(1000 * _SEND_TIMEOUT)
+                time.sleep(_RETRY_DELAY)
 
-    def _sending(self, size: int) -> Op:
-        """The entry of the log for what is sent outside operations."""
+    def _standalone_send_op(self, size: int) -> CommOp:
+        """Return the log entry for sends made outside `operation`."""
         now, op = self._recorder.now(), self._last
-        if op is None or now - op.posted > _TOGETHER or op.lane != self._recorder.lane:
+        if op is None or now - op.posted > _LOG_MERGE_WINDOW or op.lane != self._recorder.task_name:
             key = (self._name, "d", self._rank, self._num_sends)
-            op = self._last = Op(key, "send", 0, 0, now, self._recorder.lane, (self._rank,), size, done=now)
+            op = self._last = CommOp(key, "send", 0, 0, now, self._recorder.task_name, (self._rank,), size, done=now)
             self._num_sends += 1
             self._write(op)
         op.done = now
         return op
 
-    def _write(self, op: Op) -> None:
+    def _write(self, op: CommOp) -> None:
         if self._recorder.recording:
             self._recorder.log.ops.append(op)
 
-    def receive(self, deadline: float | None = None, enough: int = 1) -> list[Packets]:
-        got = self._more(0)
-        if not got:
+    def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
+        num_received = self._drain_socket(0)
+        if not num_received:
             self._wait(deadline)
-            got = self._more(0)
-        if 0 < got < enough and self._rate * _MOMENT > 1:
-            time.sleep(min(_MOMENT, (enough - got) / self._rate))
-            got = self._more(got)
-        self._count(got)
-        lengths = self._lengths[:got]
+            num_received = self._drain_socket(0)
+        if 0 < num_received < preferred_count and self._rate * _MAX_COALESCE_DELAY > 1:
+            time.sleep(min(_MAX_COALESCE_DELAY, (preferred_count - num_received) / self._rate))
+            num_received = self._drain_socket(num_received)
+        self._update_arrival_rate(num_received)
+        lengths = self._lengths[:num_received]
         widths = np.unique(lengths).tolist()
         if len(widths) == 1:
-            return [self._buffer[:got, : widths[0]]]
-        return [self._buffer[:got, :width][lengths == width] for width in widths]
+            return [self._buffer[:num_received, : widths[0]]]
+        return [self._buffer[:num_received, :width][lengths == width] for width in widths]
 
-    def _more(self, got: int) -> int:
-        """Take what is there behind what was taken already; how much that is together."""
-        while got < len(self._buffer):
-            new = self._packets.receive(self._buffer[got:], self._lengths[got:])
-            got += new
-            if new < MOST:
+    def _drain_socket(self, num_received: int) -> int:
+        """Append all available packets to the buffer and return the new total."""
+        while num_received < len(self._buffer):
+            new = self._packets.receive(self._buffer[num_received:], self._lengths[num_received:])
+            num_received += new
+            if new < MAX_PACKETS_PER_CALL:
                 break
-        return got
+        return num_received
 
-    def _count(self, got: int) -> None:
-        """At what rate packets come: the mean over the last few calls."""
+    def _update_arrival_rate(self, num_received: int) -> None:
+        """Update the moving average of packets received per second."""
         now = self._recorder.now()
-        self._recorder.arrivals += got
-        self._rate += (got / max(now - self._counted, 1e-6) - self._rate) / 4
-        self._counted = now
+        self._recorder.arrivals += num_received
+        self._rate += (num_received / max(now - self._rate_updated_at, 1e-6) - self._rate) / 4
+        self._rate_updated_at = now
 
     def _wait(self, deadline: float | None) -> None:
         recorder = self._recorder
-        left = None if deadline is None else max(0.0, deadline - recorder.now())
-        timeout = None if left is None or left == float("inf") else 1000 * left
-        if recorder.lane:  # what lanes wait for is their own affair, and too much to write down
+        remaining = None if deadline is None else max(0.0, deadline - recorder.now())
+        timeout = None if remaining is None or remaining == float("inf") else 1000 * remaining
+        if recorder.task_name:  # Waits in background tasks are too frequent to log.
             recorder.wait_for_device()
             self._readable.poll(timeout)
             recorder.resume()
@@ -162,7 +165,7 @@ class RealDatagrams(Datagrams):
         recorder.wait_for_device()
         key = (self._name, "c", self._num_operations)
         self._num_operations += 1
-        self._operation = op = Op(key, kind, 0, 0, recorder.now(), recorder.lane, tuple(ranks), size)
+        self._operation = op = CommOp(key, kind, 0, 0, recorder.now(), recorder.task_name, tuple(ranks), size)
         self._write(op)
         yield
         self._operation = None
@@ -175,21 +178,21 @@ class RealDatagrams(Datagrams):
 def _address(interface: str) -> str:
     """The IPv4 address of an interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        told = fcntl.ioctl(sock.fileno(), _GET_ADDRESS, struct.pack("256s", interface.encode()[:15]))
-    return socket.inet_ntoa(told[20:24])
+        reply = fcntl.ioctl(sock.fileno(), _GET_ADDRESS, struct.pack("256s", interface.encode()[:15]))
+    return socket.inet_ntoa(reply[20:24])
 
 
-def _piece(interface: str, size: int) -> int:
-    """Bytes that an interface takes in one piece, to be cut into packets; 0 where packets do not fit its mtu whole."""
+def _max_gso_size(interface: str, size: int) -> int:
+    """Return the interface's segmentation offload limit in bytes, or 0 if packets exceed its MTU."""
     with IPRoute() as route:
         (link,) = route.get_links(ifname=interface)
-    piece, mtu = link.get_attr("IFLA_GSO_MAX_SIZE"), link.get_attr("IFLA_MTU")
-    return int(piece) if piece and size + _IP_UDP <= mtu else 0
+    gso_size, mtu = link.get_attr("IFLA_GSO_MAX_SIZE"), link.get_attr("IFLA_MTU")
+    return int(gso_size) if gso_size and size + _IP_UDP <= mtu else 0
 
 
-def _enlarge(sock: socket.socket, which: int) -> int:
-    """Ask for a larger buffer; its bytes as the kernel counts them, for what it needs itself, too."""
-    sock.setsockopt(socket.SOL_SOCKET, which, _BUFFER)
+def _enlarge_buffer(sock: socket.socket, option: int) -> int:
+    """Request a larger socket buffer and return its size in bytes, including kernel overhead."""
+    sock.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
     with suppress(PermissionError):
-        sock.setsockopt(socket.SOL_SOCKET, _FORCED[which], _BUFFER)
-    return sock.getsockopt(socket.SOL_SOCKET, which)
+        sock.setsockopt(socket.SOL_SOCKET, _FORCE_OPTIONS[option], _BUFFER_BYTES)
+    return sock.getsockopt(socket.SOL_SOCKET, option)

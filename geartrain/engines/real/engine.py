@@ -1,7 +1,7 @@
-"""`RealEngine`: ranks are processes of this host, joined by `torch.distributed`; and any torchrun script, recorded.
+"""Runs rank programs and torchrun scripts as real processes and records their communication.
 
-Two worlds, each on a prefix of one store: the default one has the workers only, as a user's program expects; `everyone`
-has the services too and is reached through the context. Groups are gloo, or NCCL where there are enough CUDA devices.
+Two worlds share one store under different prefixes. The default group has only the workers, as user code expects. The
+context's `everyone` group also has the services. Groups use NCCL if there are enough CUDA devices, and gloo otherwise.
 """
 
 from __future__ import annotations
@@ -18,40 +18,45 @@ import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.resource_limits import check_whole
-from geartrain.common.torch_compat import enter_group, gloo_group, nccl_group, prefixed
+from geartrain.common.resource_limits import check_int_range
+from geartrain.common.torch_compat import add_group_to_world, make_gloo_group, make_nccl_group, make_prefix_store
 from geartrain.common.usercode.main_module import MainModule
-from geartrain.engines.base import Engine, Trains, check_events
-from geartrain.engines.elastic import SAVED_EVERY, saving
-from geartrain.engines.launch.device_times import DeviceTimes
-from geartrain.engines.launch.local import PATIENCE, launch, spares_none
-from geartrain.engines.launch.loopback import address_stores
-from geartrain.engines.launch.multinode.assignment import devices_of
-from geartrain.engines.launch.multinode.command import coordinator
+from geartrain.engines.base import Engine, HasLostWorkerPolicy, check_events
+from geartrain.engines.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoints
+from geartrain.engines.launch.device_times import DeviceTimestamps
+from geartrain.engines.launch.local import DEFAULT_TIMEOUT, launch, requires_all_ranks
+from geartrain.engines.launch.loopback import patch_tcp_store
+from geartrain.engines.launch.multinode.assignment import assign_devices
+from geartrain.engines.launch.multinode.command import current_coordinator
 from geartrain.engines.launch.multinode.coordinator import SlotHosts
 from geartrain.engines.launch.rank_process import RankProcess, run_exit_functions
-from geartrain.engines.launch.resume import go_on, go_on_as_script
-from geartrain.engines.launch.supervisor import ThisHost, left, may_be_lost, supervised
-from geartrain.engines.real.context import RankSettings, RealContext
+from geartrain.engines.launch.resume import resume_program, track_script_saves
+from geartrain.engines.launch.supervisor import (
+    LocalHostBackend,
+    can_lose_worker,
+    make_supervised_starter,
+    rank_done_key,
+)
+from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.engines.real.recording_group import RecordingGroup, record_all_groups
-from geartrain.engines.real.script_context import is_rank, remember
-from geartrain.perf.cluster.placement import Placement, ServicePlace
+from geartrain.engines.real.script_context import set_rank_process, set_script_context
+from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.log import RunRecord
 from geartrain.training.core.context import Context
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
-Kind = Literal["cpu", "cuda"]
+DeviceType = Literal["cpu", "cuda"]
 
 
 class RealEngine(Engine):
-    """Runs ranks as processes of this host.
+    """Runs ranks as processes on this host.
 
     Args:
-        device: where tensors live; by default CUDA where there is a device for each worker, else the CPU.
-        patience: seconds after which a run in which no rank goes on is ended with a DeadlockError.
-        max_restarts: how often all ranks begin again when one has failed, as torchrun's option: a `Training` from its
-            last checkpoint, any other program from its beginning. `RunRecord.restarts` tells of them.
+        device: Device type. Defaults to CUDA if every worker can have a device, and to the CPU otherwise.
+        timeout: Seconds without progress on any rank before raising `DeadlockError`.
+        max_restarts: Limit on restarts of all ranks after a failure, as in torchrun. A `Trainer` resumes from its last
+            checkpoint, and other programs start over. See `RunRecord.restarts`.
 
     Example:
         record = RealEngine().run(main, load_cluster("ethernet-1g"), workers=2)
@@ -60,9 +65,11 @@ class RealEngine(Engine):
     name: ClassVar[str] = "real"
     capabilities: ClassVar[frozenset[str]] = frozenset({"real_time", "gpu"})
 
-    def __init__(self, device: Kind | None = None, patience: float = PATIENCE, max_restarts: int = 0) -> None:
-        check_whole("max_restarts", max_restarts, least=0)
-        self.device, self.patience, self.max_restarts = device, patience, max_restarts
+    def __init__(
+        self, device: DeviceType | None = None, timeout: float = DEFAULT_TIMEOUT, max_restarts: int = 0
+    ) -> None:
+        check_int_range("max_restarts", max_restarts, minimum=0)
+        self.device, self.timeout, self.max_restarts = device, timeout, max_restarts
 
     def run(
         self,
@@ -70,60 +77,60 @@ class RealEngine(Engine):
         cluster: Cluster,
         *,
         workers: int,
-        services: Sequence[ServicePlace] = (),
+        services: Sequence[ServicePlacement] = (),
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
-        """See `Engine.run`. The cluster says which ranks share a node; the run takes the time that this host takes.
+        """Run `main` in real time. `cluster` determines only which ranks share a node.
 
-        Training with a method that survives it goes on when a worker's process dies; `RunRecord.lost` says so. If it
-        may restart, another worker takes the place of the lost one, with the state of a peer.
+        A strategy that survives lost workers continues when one dies, as reported in `RunRecord.lost`. If restarts are
+        allowed, the worker is replaced and initialized from a peer.
         """
         if meta:
             raise ConfigurationError(
                 "the real engine needs real tensors and cannot run with meta=True; use the simulated engine for that"
             )
         check_events(cluster, self.name)
-        if self.max_restarts and isinstance(main, Training):
-            with saving(main, SAVED_EVERY) as main:
+        if self.max_restarts and isinstance(main, Trainer):
+            with with_checkpoints(main, DEFAULT_CHECKPOINT_INTERVAL) as main:
                 return self._run(main, Placement(cluster, workers, services), seed)
         return self._run(main, Placement(cluster, workers, services), seed)
 
     def _run(self, main: Callable[[Context], Any], placement: Placement, seed: int) -> RunRecord:
         workers, size = placement.num_workers, placement.num_ranks
         roles = [placement.role(rank) for rank in range(size)]
-        survives = isinstance(main, Trains) and main.on_lost_worker == "survives"
-        leader = coordinator()
+        survives = isinstance(main, HasLostWorkerPolicy) and main.on_lost_worker == "survives"
+        leader = current_coordinator()
         hosts: SlotHosts | None = None
         if leader is not None:
             assignment = leader.assign(workers, placement.services)
             hosts, nodes, devices = leader.hosts(assignment), assignment.machines, assignment.devices
         else:
-            nodes, devices = placement.nodes, devices_of(workers, (0,) * size, [_seen()] * size)
-        program = FunctionProgram(main, workers, seed, self._devices(devices, workers), nodes, survives)
-        how = started_by(hosts, survives)
-        return launch(program, roles, patience=self.patience, max_restarts=self.max_restarts, **how)
+            nodes, devices = placement.nodes, assign_devices(workers, (0,) * size, [_visible_devices()] * size)
+        program = FunctionProgram(main, workers, seed, self._select_devices(devices, workers), nodes, survives)
+        kwargs = launch_kwargs(hosts, survives)
+        return launch(program, roles, timeout=self.timeout, max_restarts=self.max_restarts, **kwargs)
 
-    def _devices(self, found: tuple[int | None, ...], workers: int) -> tuple[int | None, ...]:
-        """What ranks use of the devices that they could have."""
-        if self.device == "cuda" and None in found[:workers]:
+    def _select_devices(self, available: tuple[int | None, ...], workers: int) -> tuple[int | None, ...]:
+        """Return each rank's CUDA index, or None for the CPU, according to the requested device type."""
+        if self.device == "cuda" and None in available[:workers]:
             raise ConfigurationError(
                 f'{workers} workers need a CUDA device each, and there are fewer; use fewer workers, or device="cpu"'
             )
-        return (None,) * len(found) if self.device == "cpu" else found
+        return (None,) * len(available) if self.device == "cpu" else available
 
 
-def _seen() -> tuple[str, ...]:
+def _visible_devices() -> tuple[str, ...]:
     """The CUDA devices of this machine."""
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
 
 
-def started_by(hosts: SlotHosts | None, survives: bool) -> dict[str, Any]:
-    """Arguments of `launch` for ranks in slots, or, without any, on this machine."""
-    spares = may_be_lost if survives else spares_none
+def launch_kwargs(hosts: SlotHosts | None, survives: bool) -> dict[str, Any]:
+    """Return the `launch` arguments that start ranks on `hosts`, or locally if it is None."""
+    can_lose = can_lose_worker if survives else requires_all_ranks
     if hosts is not None:
-        return {"start": supervised(hosts, spares), "spares": spares, "send": hosts.send}
-    return {"start": supervised(ThisHost(), spares), "spares": spares} if survives else {}
+        return {"start": make_supervised_starter(hosts, can_lose), "can_lose": can_lose, "send": hosts.send}
+    return {"start": make_supervised_starter(LocalHostBackend(), can_lose), "can_lose": can_lose} if survives else {}
 
 
 def launch_script(
@@ -131,50 +138,51 @@ def launch_script(
     args: Sequence[str] = (),
     *,
     ranks: int,
-    patience: float = PATIENCE,
+    timeout: float = DEFAULT_TIMEOUT,
     module: bool = False,
     max_restarts: int = 0,
 ) -> RunRecord:
-    """Run a script written for torchrun on `ranks` processes and record what its process groups do.
+    """Run a torchrun script on `ranks` processes and record its communication.
 
     The script sees what torchrun gives it: the variables RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR, ..., its arguments
     in `sys.argv`, itself as `__main__`. With more than one rank, each line of its output begins with "[rank] ". With
     `module`, `script` is the name of a module, as after `python -m`.
 
-    When a rank fails, all of them begin again up to `max_restarts` times, as under torchrun: it is for the script to go
-    on from what it has saved.
+    If a rank fails, all ranks restart up to `max_restarts` times. As under torchrun, the script must resume from its
+    own checkpoints. On Ctrl-C, the partial record is returned with `interrupted` set.
 
-    Raises RankFailed, and DeadlockError when no rank has gone on for `patience` seconds; on Ctrl-C the record so far
-    comes back with `interrupted` set.
+    Raises:
+        RankFailed: If a rank fails.
+        DeadlockError: If no rank makes progress for `timeout` seconds.
     """
     main = MainModule(str(script), tuple(args), module)
     main.check()
     if ranks < 1:
         raise ConfigurationError(f"{ranks} ranks cannot run a script; give a number of ranks of at least 1")
-    check_whole("max_restarts", max_restarts, least=0)
-    leader = coordinator()
-    how = started_by(leader.hosts(leader.assign(ranks, ())) if leader else None, survives=False)
+    check_int_range("max_restarts", max_restarts, minimum=0)
+    leader = current_coordinator()
+    kwargs = launch_kwargs(leader.hosts(leader.assign(ranks, ())) if leader else None, survives=False)
     return launch(
         ScriptProgram(main),
         ["worker"] * ranks,
         prefix_output=ranks > 1,
-        patience=patience,
+        timeout=timeout,
         max_restarts=max_restarts,
-        **how,
+        **kwargs,
     )
 
 
 @dataclass(frozen=True)
 class ScriptProgram:
-    """A rank runs a script as its `__main__`."""
+    """Rank program that runs a script as `__main__`."""
 
     main: MainModule
 
     def run(self, rank: RankProcess) -> None:
-        address_stores()
+        patch_tcp_store()
         record_all_groups(rank.recorder)
-        is_rank(rank)
-        go_on_as_script(rank)
+        set_rank_process(rank)
+        track_script_saves(rank)
         try:
             self.main.run()
         except SystemExit as error:
@@ -184,31 +192,31 @@ class ScriptProgram:
             run_exit_functions()
 
 
-def _store(rank: RankProcess) -> Any:
+def _connect_store(rank: RankProcess) -> Any:
     """The launcher's store."""
     store, _, _ = next(iter(rendezvous("env://", rank.rank, len(rank.job.roles))))
     return store
 
 
-def _leave_together(rank: RankProcess) -> None:
-    """Nobody leaves before all have done: a group that breaks off would look like a failure to the others.
+def _exit_barrier(rank: RankProcess) -> None:
+    """Wait for all ranks to finish, since an early exit would look like a failure to the others.
 
-    Over the store and not a group: a barrier would meet, and spoil, a collective that this rank was missing from.
+    This uses the store because a group barrier could match, and corrupt, a collective that this rank skipped.
     """
-    rank.heart.finish()
-    store = _store(rank)
-    store.set(left(rank.rank), "")
-    store.wait([left(other) for other in range(len(rank.job.roles))], timedelta(days=365))
+    rank.heartbeat.finish()
+    store = _connect_store(rank)
+    store.set(rank_done_key(rank.rank), "")
+    store.wait([rank_done_key(other) for other in range(len(rank.job.roles))], timedelta(days=365))
 
 
 @dataclass(frozen=True)
 class FunctionProgram:
-    """A rank runs `main(ctx)`.
+    """Rank program that calls `main(ctx)`.
 
     Attributes:
-        devices: the CUDA device of each rank, as it numbers those that it sees; None: the CPU.
-        nodes: see `Context`.
-        survives: the others go on when a worker is lost.
+        devices: Local CUDA index of each rank, or None for the CPU.
+        nodes: Node of each rank.
+        survives: Whether the run continues when a worker is lost.
     """
 
     main: Callable[[Context], Any]
@@ -220,7 +228,7 @@ class FunctionProgram:
 
     def run(self, rank: RankProcess) -> Any:
         ctx = self._make_context(rank)
-        main = go_on(self.main, rank, _store(rank))
+        main = resume_program(self.main, rank, _connect_store(rank))
         try:
             result = main(ctx)
         except SystemExit as error:
@@ -228,36 +236,36 @@ class FunctionProgram:
         ctx.finish()
         rank.recorder.log.end = rank.recorder.now()
         rank.recorder.recording = False
-        _leave_together(rank)
+        _exit_barrier(rank)
         return result
 
     def _make_context(self, rank: RankProcess) -> RealContext:
-        address_stores()
+        patch_tcp_store()
         recorder, size = rank.recorder, len(rank.job.roles)
         recorder.recording = False
         record_all_groups(recorder, through_host=True)
-        store = _store(rank)
+        store = _connect_store(rank)
         index = self.devices[rank.rank]
         device = torch.device("cpu") if index is None else torch.device("cuda", index)
         if device.type == "cuda":
             torch.cuda.set_device(device)
-            recorder.device_times = DeviceTimes(lambda: recorder.origin)
+            recorder.device_times = DeviceTimestamps(lambda: recorder.origin)
 
         def make_group(name: str, ranks: Sequence[int]) -> dist.ProcessGroup | None:
             if rank.rank not in ranks:
                 return None
-            # Beside a rank on the CPU there are messages only, which need no NCCL.
+            # Groups with a CPU rank carry only point-to-point messages, which do not need NCCL.
             cuda = all(self.devices[member] is not None for member in ranks)
-            make = nccl_group if cuda else gloo_group
-            inner = make(prefixed(store, name), ranks.index(rank.rank), len(ranks))
+            make = make_nccl_group if cuda else make_gloo_group
+            inner = make(make_prefix_store(store, name), ranks.index(rank.rank), len(ranks))
             group = RecordingGroup(inner, recorder, name, ranks, through_host=True)
-            enter_group(group, name, "nccl" if cuda else "gloo", ranks)
+            add_group_to_world(group, name, "nccl" if cuda else "gloo", ranks)
             return group
 
-        workers = self._init_workers(rank, prefixed(store, "workers"))
+        workers = self._init_workers(rank, make_prefix_store(store, "workers"))
         everyone = make_group("everyone", range(size))
         assert everyone is not None, "every rank is in it"
-        settings = RankSettings(
+        config = RankConfig(
             rank=rank.rank,
             world_size=size,
             num_workers=self.num_workers,
@@ -266,30 +274,32 @@ class FunctionProgram:
             seed=self.seed,
             nodes=self.nodes,
             make_group=make_group,
-            make_store=lambda name: prefixed(_store(rank), name),
+            make_store=lambda name: make_prefix_store(_connect_store(rank), name),
             fail=rank.fail,
             on_step=rank.on_step,
             elastic=self.survives,
         )
-        ctx = RealContext(settings, recorder, workers, everyone)
-        remember(ctx)
+        ctx = RealContext(config, recorder, workers, everyone)
+        set_script_context(ctx)
         everyone.barrier().wait()
         if rank.rank == 0:
-            if recorder.surroundings is not None:
-                recorder.surroundings.begin_program()
+            if recorder.engine_hooks is not None:
+                recorder.engine_hooks.begin_program()
             origin = recorder.origin if rank.attempt else time.monotonic()
-            store.set("origin", repr(origin - rank.job.ahead))
-        recorder.set_clock(float(store.get("origin")) + rank.job.ahead)
+            store.set("origin", repr(origin - rank.job.clock_offset))
+        recorder.set_clock(float(store.get("origin")) + rank.job.clock_offset)
         recorder.recording = True
         return ctx
 
     def _init_workers(self, rank: RankProcess, store: Any) -> dist.ProcessGroup | None:
         if rank.rank >= self.num_workers:
             return None
-        # On one machine nodes are the cluster's idea, and there may be more of them.
-        here = os.environ["LOCAL_WORLD_SIZE"] == str(len(rank.job.roles))
-        mates = self.num_workers if here else self.nodes[: self.num_workers].count(self.nodes[rank.rank])
-        os.environ["WORLD_SIZE"], os.environ["LOCAL_WORLD_SIZE"] = str(self.num_workers), str(mates)
+        # On a single host, `nodes` comes from the cluster description and may name several.
+        single_host = os.environ["LOCAL_WORLD_SIZE"] == str(len(rank.job.roles))
+        local_world_size = (
+            self.num_workers if single_host else self.nodes[: self.num_workers].count(self.nodes[rank.rank])
+        )
+        os.environ["WORLD_SIZE"], os.environ["LOCAL_WORLD_SIZE"] = str(self.num_workers), str(local_world_size)
         backend = "gloo" if self.devices[0] is None else "cpu:gloo,cuda:nccl"
         dist.init_process_group(backend, store=store, rank=rank.rank, world_size=self.num_workers)
         return dist.group.WORLD

@@ -1,6 +1,6 @@
-"""`RecordingGroup`: a process group that hands every operation on to another one and writes it into the rank's log.
+"""A process group wrapper that records every operation in the rank's log.
 
-What is written:
+Recorded fields:
 
     key        (group, "c", n) for the n-th collective of a group, (group, "p", source, destination, tag, n) for a
                message; sources and destinations are group ranks
@@ -10,12 +10,12 @@ What is written:
                that it posts to the group, so never too early
     blocked    the time in `wait()`
 
-Inside a backward C++ waits for the future of a work, unseen. So the future is gloo's own, and a callback that the
-autograd engine calls before DDP's own waits for the work first and writes down the time. A `wait()` by Python on a
-future, rather than on the work, is not seen. gloo cannot say whether a receive has arrived: `is_completed()` is False
-until it was waited for. With NCCL, `wait()` only orders streams; times are then taken by events in the stream of the
-thread that waits, see `geartrain.engines.launch.device_times`. Receives from any source and from a certain one must not share
-a tag: which message was the n-th could not be told.
+During backward, C++ waits on a work's future, which cannot be observed. An autograd callback that runs before DDP's
+therefore waits on the work first and records the time. Python waits on a future are not recorded.
+
+For gloo receives, `is_completed()` is False until `wait()` is called. With NCCL, `wait()` only orders streams, so times
+come from CUDA events (see `geartrain.engines.launch.device_times`). Any-source and fixed-source receives must not share
+a tag, or messages cannot be numbered.
 """
 
 from __future__ import annotations
@@ -33,20 +33,20 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.torch_compat import (
-    Call,
-    Forward,
+    CollectiveCall,
+    ForwardCall,
     ForwardingGroup,
     GroupRequest,
     at_end_of_backward,
-    gloo_group,
     in_backward,
+    make_gloo_group,
+    recv_source_rank,
     register_backend,
-    source_of,
     wrap_new_groups,
 )
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.perf.comm.collectives import plan_collective
-from geartrain.perf.trace.log import Blocked, Op, RankLog
+from geartrain.perf.trace.log import BlockedInterval, CommOp, RankLog
 
 BACKEND = "geartrain-gloo"
 
@@ -61,29 +61,29 @@ GLOO_ALGORITHMS: dict[str, tuple[tuple[str, str], ...]] = {
     "all_to_all": (("all_to_all", "pairwise"),),
     "barrier": (("barrier", "dissemination"),),
 }
-"""Kind -> the closed forms that make up gloo's way of doing it.
+"""The `(collective, algorithm)` phases that model gloo's implementation of each collective.
 
 Checked against the bytes on the loopback device for 2, 3 and 4 ranks and buffers of 10 MB (PyTorch 2.13): equal within
 0.3 % for all but `reduce`, which sends more than its two parts (2.1, 3.2, 4.1 buffers in all, against 1.5, 2.7, 3.8).
 """
 
 
-def payload(call: Call, size: int) -> tuple[int, int]:
-    """(bytes of a collective among `size` ranks as the cost model counts them, bytes of one element)."""
-    total, element = 0, 1
+def collective_payload_size(call: CollectiveCall, size: int) -> tuple[int, int]:
+    """Return a collective's size as the cost model defines it and its element size, both in bytes."""
+    total, element_size = 0, 1
     for item in call.items:
-        given, got = _nbytes(item.gives), _nbytes(item.gets)
-        element = (item.gives or item.gets)[0].element_size()
+        input_bytes, output_bytes = _nbytes(item.inputs), _nbytes(item.outputs)
+        element_size = (item.inputs or item.outputs)[0].element_size()
         match call.kind:
             case "all_gather":
-                total += got
+                total += output_bytes
             case "gather":
-                total += given * size
+                total += input_bytes * size
             case "scatter":
-                total += got * size
+                total += output_bytes * size
             case _:
-                total += given
-    return total, element
+                total += input_bytes
+    return total, element_size
 
 
 def _nbytes(tensors: Sequence[Tensor]) -> int:
@@ -91,30 +91,30 @@ def _nbytes(tensors: Sequence[Tensor]) -> int:
 
 
 @lru_cache(maxsize=1024)
-def sent(kind: str, size: int, rank: int, nbytes: int, element: int, root: int) -> tuple[int, int]:
-    """(bytes, messages) that a group rank sends by gloo's algorithm."""
+def gloo_traffic(kind: str, size: int, rank: int, nbytes: int, element_size: int, root: int) -> tuple[int, int]:
+    """Return the bytes and messages that a group rank sends under gloo's algorithm."""
     total = messages = 0
-    for part, algorithm in GLOO_ALGORITHMS[kind]:
-        plan = plan_collective(part, size, nbytes, element=element, root=root, algorithm=algorithm)
+    for phase, algorithm in GLOO_ALGORITHMS[kind]:
+        plan = plan_collective(phase, size, nbytes, element_size=element_size, root=root, algorithm=algorithm)
         total, messages = total + plan.sent[rank], messages + plan.messages[rank]
     return total, messages
 
 
-def on_device(tensor: Tensor) -> bool:
-    """Whether gloo cannot send a tensor from where it is."""
+def needs_host_staging(tensor: Tensor) -> bool:
+    """Return whether `tensor` must be copied to the host before gloo can send it."""
     return tensor.device.type == "cuda"
 
 
 class RecordingGroup(ForwardingGroup):
-    """Forwards to `inner`; see the module.
+    """Process group that forwards operations to `inner` and records them.
 
     Args:
         inner: the group that does the work.
         recorder: where operations are written.
         label: name of the group in the log, the same on all its ranks.
         ranks: the global ranks in group order.
-        through_host: messages of tensors on a CUDA device go through the host's memory, over gloo. NCCL knows neither
-            tags nor receives from any source, and two ranks that send to each other before they receive wait for ever.
+        through_host: Whether to stage CUDA sends and receives through host memory and gloo. NCCL has no tags or
+            any-source receives, and deadlocks if two ranks both send first.
     """
 
     def __init__(
@@ -130,30 +130,30 @@ class RecordingGroup(ForwardingGroup):
         self.recorder, self.label, self.ranks = recorder, label, tuple(ranks)
         self._collectives = itertools.count()
         self._messages: defaultdict[tuple[int, int, int], itertools.count[int]] = defaultdict(itertools.count)
-        self._open: list[RecordedWork] = []
-        recorder.before_snapshot.append(self.look)
+        self._in_flight: list[RecordedWork] = []
+        recorder.before_snapshot.append(self.poll_completed)
 
-    def launch(self, call: Call, forward: Forward) -> dist.Work:
+    def launch(self, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
         recorder = self.recorder
         if not recorder.recording:
             return forward(self.inner)
         recorder.wait_for_device()
-        size, element = payload(call, self.group_size)
+        size, element_size = collective_payload_size(call, self.group_size)
         key = (self.label, "c", next(self._collectives))
         if call.kind == "all_to_all":
-            others = [t.nbytes for item in call.items for r, t in enumerate(item.gives) if r != self.group_rank]
+            others = [t.nbytes for item in call.items for r, t in enumerate(item.inputs) if r != self.group_rank]
             nbytes, messages = sum(others), len(others)
         else:
-            nbytes, messages = sent(call.kind, self.group_size, self.group_rank, size, element, call.root)
-        if self._open:
-            self.look()
-        op = Op(key, call.kind, nbytes, messages, recorder.now(), recorder.lane, self.ranks, size)
+            nbytes, messages = gloo_traffic(call.kind, self.group_size, self.group_rank, size, element_size, call.root)
+        if self._in_flight:
+            self.poll_completed()
+        op = CommOp(key, call.kind, nbytes, messages, recorder.now(), recorder.task_name, self.ranks, size)
         recorder.stamp(op, "posted")
         recorder.log.ops.append(op)
         # All book-keeping is done before: the threads of gloo need the core as soon as the operation begins.
         work = RecordedWork(self, op)
-        work.begin(forward(self.inner))
-        self._open.append(work)
+        work.set_inner_work(forward(self.inner))
+        self._in_flight.append(work)
         return work
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
@@ -163,66 +163,66 @@ class RecordingGroup(ForwardingGroup):
         return self._post("recv", tensor, source, self.group_rank, tag)
 
     def _post(self, kind: str, tensor: Tensor, source: int | None, destination: int, tag: int) -> dist.Work:
-        recorder, sends = self.recorder, kind == "send"
+        recorder, is_send = self.recorder, kind == "send"
         recorder.wait_for_device()
-        op = Op((), kind, 0, int(sends), recorder.now(), recorder.lane, (), tensor.nbytes)
-        op.nbytes = op.size if sends else 0
+        op = CommOp((), kind, 0, int(is_send), recorder.now(), recorder.task_name, (), tensor.nbytes)
+        op.nbytes = op.size if is_send else 0
         if source is None:
             op.key, op.peers = (self.label, "p", None, destination, tag, -1), (self.ranks[destination],)
         else:
-            self.match(op, source, destination, tag)
+            self.assign_message_key(op, source, destination, tag)
         if recorder.recording:
             recorder.log.ops.append(op)
-        work, moved = RecordedWork(self, op, any_source=tag if source is None else None), tensor
-        if self._through_host and on_device(tensor):
-            moved = tensor.cpu() if sends else torch.empty_like(tensor, device="cpu")
-            work.stage(moved, None if sends else tensor)
-        if sends:
-            work.begin(self.inner.send([moved], destination, tag))
+        work, buffer = RecordedWork(self, op, any_source=tag if source is None else None), tensor
+        if self._through_host and needs_host_staging(tensor):
+            buffer = tensor.cpu() if is_send else torch.empty_like(tensor, device="cpu")
+            work.stage(buffer, None if is_send else tensor)
+        if is_send:
+            work.set_inner_work(self.inner.send([buffer], destination, tag))
         elif source is None:
-            work.begin(self.inner.recv_anysource([moved], tag))
+            work.set_inner_work(self.inner.recv_anysource([buffer], tag))
         else:
-            work.begin(self.inner.recv([moved], source, tag))
+            work.set_inner_work(self.inner.recv([buffer], source, tag))
         return work
 
-    def match(self, op: Op, source: int, destination: int, tag: int) -> None:
-        """Name a message: the n-th from `source` to `destination` with this tag."""
+    def assign_message_key(self, op: CommOp, source: int, destination: int, tag: int) -> None:
+        """Set the key and peers of `op` as the next message from `source` to `destination` with `tag`."""
         n = next(self._messages[source, destination, tag])
         op.key = (self.label, "p", source, destination, tag, n)
         op.peers = (self.ranks[source], self.ranks[destination])
 
     def close(self) -> None:
-        """See `ForwardingGroup.close`; errors of broken operations hold on to them, so their traces go, too."""
-        self._open.clear()
-        if self.recorder.lost is not None:
-            self.recorder.lost.__traceback__ = None
-            self.recorder.lost = None
+        """Close the group and drop tracebacks that would keep failed operations alive."""
+        self._in_flight.clear()
+        if self.recorder.comm_error is not None:
+            self.recorder.comm_error.__traceback__ = None
+            self.recorder.comm_error = None
         super().close()
         gc.collect()
 
-    def look(self) -> None:
-        """Note which collectives have ended meanwhile."""
-        self._open = [work for work in self._open if not work.is_completed()]
+    def poll_completed(self) -> None:
+        """Record the completion of any in-flight collectives that have finished."""
+        self._in_flight = [work for work in self._in_flight if not work.is_completed()]
 
 
 class RecordedWork(dist.Work):
-    """A work of the inner group whose waiting is written down. `any_source` is the tag of a receive from any source."""
+    """Work handle that records time spent waiting. `any_source` is the tag of an any-source receive."""
 
     _work: dist.Work
 
-    def __init__(self, group: RecordingGroup, op: Op, any_source: int | None = None) -> None:
+    def __init__(self, group: RecordingGroup, op: CommOp, any_source: int | None = None) -> None:
         super().__init__()
         self._group, self._op, self._any_source = group, op, any_source
         self._is_recv, self._callback = op.kind == "recv", False
         self._host: Tensor | None = None
         self._target: Tensor | None = None
 
-    def begin(self, work: dist.Work) -> None:
-        """Set the work that the inner group made of the operation."""
+    def set_inner_work(self, work: dist.Work) -> None:
+        """Attach the inner group's work handle."""
         self._work = work
 
     def stage(self, host: Tensor, target: Tensor | None) -> None:
-        """The message is in the host's memory, which is kept; what arrives there belongs into `target`."""
+        """Keep the `host` staging buffer alive, and copy it to `target`, if given, on completion."""
         self._host, self._target = host, target
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -230,7 +230,7 @@ class RecordedWork(dist.Work):
         if op.done >= 0 or not recorder.recording:
             return self._wait(timeout)
         recorder.wait_for_device()
-        entry = Blocked(recorder.now(), -1.0, op.key, recorder.lane, op.kind)
+        entry = BlockedInterval(recorder.now(), -1.0, op.key, recorder.task_name, op.kind)
         recorder.stamp(entry, "begin")
         recorder.log.blocked.append(entry)
         recorder.waits[entry.lane] = entry
@@ -238,14 +238,14 @@ class RecordedWork(dist.Work):
             done = self._wait(timeout)
             recorder.arrivals += 1
         except BaseException as error:
-            recorder.lost = recorder.lost or error
+            recorder.comm_error = recorder.comm_error or error
             entry.end = recorder.now()
             raise
         finally:
             recorder.waits.pop(entry.lane, None)
             recorder.resume()
         if self._any_source is not None:
-            self._group.match(op, source_of(self._work), self._group.group_rank, self._any_source)
+            self._group.assign_message_key(op, recv_source_rank(self._work), self._group.group_rank, self._any_source)
             entry.key = op.key
         recorder.stamp(entry, "end")
         recorder.stamp(op, "done")
@@ -271,11 +271,11 @@ class RecordedWork(dist.Work):
         future = self._work.get_future()
         if in_backward() and not self._callback and self._group.recorder.recording:
             self._callback = True
-            at_end_of_backward(self._wait_seen)
+            at_end_of_backward(self._wait_and_record)
         return future
 
-    def _wait_seen(self) -> None:
-        # An error is left to whoever waits for the future: it knows what to do.
+    def _wait_and_record(self) -> None:
+        # Errors surface in the code that waits on the future.
         try:
             self.wait()
         except RuntimeError:
@@ -297,7 +297,7 @@ class RecordedWork(dist.Work):
         self._work.block_current_stream()
 
     def source_rank(self) -> int:
-        return source_of(self._work)
+        return recv_source_rank(self._work)
 
     _source_rank = source_rank
 
@@ -309,13 +309,13 @@ def use_recorder(recorder: Recorder) -> None:
     """Set the process's recorder, and make `init_process_group("geartrain-gloo")` give recording groups."""
     global _recorder
     _recorder = recorder
-    register_backend(BACKEND, _make)
+    register_backend(BACKEND, _create_group)
 
 
-def _make(request: GroupRequest) -> dist.ProcessGroup:
+def _create_group(request: GroupRequest) -> dist.ProcessGroup:
     recorder = _recorder or Recorder(RankLog(request.ranks[request.group_rank], "worker"))
     use_recorder(recorder)
-    inner = gloo_group(request.store, request.group_rank, request.group_size, request.timeout)
+    inner = make_gloo_group(request.store, request.group_rank, request.group_size, request.timeout)
     return RecordingGroup(inner, recorder, request.name, request.ranks)
 
 

@@ -15,93 +15,95 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.torch_compat import prefixed, store_of_one
-from geartrain.engines.launch.environment import launched
-from geartrain.engines.launch.hosts import listen_where_needed, meet, this_place
-from geartrain.engines.launch.loopback import stay_on_host
+from geartrain.common.torch_compat import make_local_store, make_prefix_store
+from geartrain.engines.launch.environment import detect_launcher
+from geartrain.engines.launch.hosts import configure_interfaces, join_launch, local_host_info
+from geartrain.engines.launch.loopback import default_to_loopback
 from geartrain.engines.launch.rank_process import RankProcess
 from geartrain.engines.launch.recorder import Recorder
-from geartrain.engines.real.context import RankSettings, RealContext
+from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.perf.trace.log import RankLog
 
 
 @dataclass
-class _Here:
-    """This process: the rank that an engine made of it, and its context with the default group that it was made for."""
+class _ScriptState:
+    """Process-wide state: the engine's rank, its context and the default group that it belongs to."""
 
     process: RankProcess | None = None
     context: RealContext | None = None
     world: Any = None
 
 
-_here = _Here()
+_state = _ScriptState()
 
 
-def is_rank(process: RankProcess) -> None:
-    """An engine says which of its ranks this process is."""
-    _here.process = process
+def set_rank_process(process: RankProcess) -> None:
+    """Register this process as a rank started by an engine."""
+    _state.process = process
 
 
-def remember(ctx: RealContext) -> None:
-    """The context that `script_context` hands out as long as the default group stays."""
-    _here.context, _here.world = ctx, dist.group.WORLD
+def set_script_context(ctx: RealContext) -> None:
+    """Make `script_context` return `ctx` until the default process group changes."""
+    _state.context, _state.world = ctx, dist.group.WORLD
 
 
 def script_context() -> RealContext:
-    """This process's context; a new one when the default group is another than before."""
-    if _here.context is None or _here.world is not dist.group.WORLD:
-        remember(_make())
-    assert _here.context is not None
-    return _here.context
+    """Return this process's context, recreating it if the default process group has changed."""
+    if _state.context is None or _state.world is not dist.group.WORLD:
+        set_script_context(_create_context())
+    assert _state.context is not None
+    return _state.context
 
 
-def _make() -> RealContext:
-    process = _here.process
+def _create_context() -> RealContext:
+    process = _state.process
     if process is None:
         recorder = Recorder(RankLog(0, "worker"))
-        recorder.recording = False  # nobody would read what a long run writes down
+        recorder.recording = False  # Without an engine, the log would grow and never be read.
     else:
         recorder = process.recorder
-    recording, recorder.recording = recorder.recording, False  # what setting up sends is not the script's
+    recording, recorder.recording = recorder.recording, False  # Keep setup traffic out of the log.
     try:
-        _join()
-        ctx = RealContext(_settings(process), recorder, dist.group.WORLD, _group("everyone", range(_size())))
+        _init_default_group()
+        ctx = RealContext(_make_rank_config(process), recorder, dist.group.WORLD, _group("everyone", range(_size())))
     finally:
         recorder.recording = recording
-    atexit.register(_leave, ctx)
+    atexit.register(_on_exit, ctx)
     return ctx
 
 
-def _join() -> None:
+def _init_default_group() -> None:
     """Make the default group, unless the script has done so."""
     if dist.is_initialized():
         return
-    found = launched()
-    if found is None:
-        stay_on_host()
-        dist.init_process_group("gloo", store=store_of_one(), rank=0, world_size=1)
+    launch_env = detect_launcher()
+    if launch_env is None:
+        default_to_loopback()
+        dist.init_process_group("gloo", store=make_local_store(), rank=0, world_size=1)
         return
-    store, together = meet(found)
-    listen_where_needed(together)
-    if found.rank == 0 and _here.process is None:
-        print(f"geartrain: {together}", file=sys.stderr)
-    device = together.devices[found.rank] if together.on_devices else None
+    store, topology = join_launch(launch_env)
+    configure_interfaces(topology)
+    if launch_env.rank == 0 and _state.process is None:
+        print(f"geartrain: {topology}", file=sys.stderr)
+    device = topology.devices[launch_env.rank] if topology.all_on_cuda else None
     if device is not None:
         torch.cuda.set_device(device)
     backend = "gloo" if device is None else "cpu:gloo,cuda:nccl"
-    dist.init_process_group(backend, store=prefixed(store, "default_pg"), rank=found.rank, world_size=found.size)
+    dist.init_process_group(
+        backend, store=make_prefix_store(store, "default_pg"), rank=launch_env.rank, world_size=launch_env.size
+    )
 
 
 def _size() -> int:
     return dist.get_world_size()
 
 
-def _settings(process: RankProcess | None) -> RankSettings:
+def _make_rank_config(process: RankProcess | None) -> RankConfig:
     size = _size()
     hosts: list[Any] = [None] * size
-    dist.all_gather_object(hosts, this_place().machine)
+    dist.all_gather_object(hosts, local_host_info().machine)
     names = list(dict.fromkeys(hosts))
-    return RankSettings(
+    return RankConfig(
         rank=dist.get_rank(),
         world_size=size,
         num_workers=size,
@@ -130,7 +132,7 @@ def _group(name: str, ranks: Sequence[int]) -> Any:
 
 
 def _fail(error: BaseException) -> None:
-    """An error in a lane ends the process, as one in the main thread does; torchrun ends the others."""
+    """Exit the process after an error in a background task. torchrun stops the other ranks."""
     traceback.print_exception(error)
     os._exit(1)
 
@@ -139,14 +141,13 @@ def _ignore(step: int) -> None:
     return
 
 
-def _leave(ctx: RealContext) -> None:
-    """What lanes are blocked in may break from now on.
+def _on_exit(ctx: RealContext) -> None:
+    """Mark the context as shutting down and release process groups that the script destroyed.
 
-    Groups that the script has destroyed are let go while Python still runs: their threads would end the process with an
-    abort if they wanted Python after that.
+    Their threads would abort the process if they called into Python after interpreter shutdown.
     """
-    ctx.leaving = True
+    ctx.shutting_down = True
     if not dist.is_initialized():
-        _here.context = _here.world = None
+        _state.context = _state.world = None
         del ctx.workers, ctx.everyone
         gc.collect()

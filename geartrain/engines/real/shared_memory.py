@@ -1,4 +1,4 @@
-"""Memory that processes of one machine have in common: a file in memory that all of them map, and that has no name."""
+"""Tensors shared by the processes of a node through an unlinked, memory-mapped file."""
 
 from __future__ import annotations
 
@@ -13,40 +13,39 @@ from torch import Tensor
 
 from geartrain.common.errors import RunError, StrategyError
 
-_IN_MEMORY = Path("/dev/shm")
+_SHM_DIR = Path("/dev/shm")
 
 
-def machine_memory(store: Any, rank: int, mates: Sequence[int], like: Tensor) -> Tensor:
-    """A tensor like `like` that these ranks share; zeros at first.
+def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like: Tensor) -> Tensor:
+    """Return a zeroed CPU tensor shaped like `like` and shared by `local_ranks`.
 
-    The first of them makes the file, and takes its name away once all have opened it, so that nothing is left behind
-    however they end.
+    The first rank creates the file and unlinks it once all have opened it, so a later crash leaves nothing behind.
 
     Args:
-        store: of PyTorch's kind, for this tensor alone.
-        mates: the ranks of the machine, `rank` among them.
+        store: A `torch.distributed` store dedicated to this tensor.
+        local_ranks: Ranks on this node, including `rank`.
     """
     if like.device.type != "cpu":
         raise StrategyError(f"processes share memory of the host, and this model is on {like.device}; train it on cpu")
-    if rank == mates[0]:
-        store.set(f"file-{rank}", _made(max(1, like.nbytes)))
-    path = store.get(f"file-{mates[0]}").decode()
+    if rank == local_ranks[0]:
+        store.set(f"file-{rank}", _allocate_file(max(1, like.nbytes)))
+    path = store.get(f"file-{local_ranks[0]}").decode()
     if not Path(path).exists():
         raise RunError(
-            f"rank {rank} does not find the memory that rank {mates[0]} has made for their machine.\n"
+            f"rank {rank} does not find the memory that rank {local_ranks[0]} has made for their machine.\n"
             "  the cluster says that both are on one machine; say where they are"
         )
     memory = torch.from_file(path, shared=True, size=max(1, like.numel()), dtype=like.dtype)
     store.set(f"opened-{rank}", "")
-    if rank == mates[0]:
-        store.wait([f"opened-{mate}" for mate in mates])
+    if rank == local_ranks[0]:
+        store.wait([f"opened-{peer}" for peer in local_ranks])
         Path(path).unlink()
     return memory[: like.numel()].view(like.shape)
 
 
-def _made(nbytes: int) -> str:
-    """The path of a new file of so many bytes, all of which are there."""
-    folder = _IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None
+def _allocate_file(nbytes: int) -> str:
+    """Create a file with `nbytes` preallocated and return its path."""
+    folder = _SHM_DIR if os.access(_SHM_DIR, os.W_OK) else None
     descriptor, path = tempfile.mkstemp(prefix="geartrain-", dir=folder)
     try:
         os.posix_fallocate(descriptor, 0, nbytes)

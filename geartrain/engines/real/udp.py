@@ -1,9 +1,8 @@
-"""Many UDP packets in one go, three ways; each system gets the quickest that it has.
+"""Batched UDP I/O with three implementations, from fastest to most portable.
 
-    Segmented    the kernel cuts one large piece into packets of equal length, as late as it can, and joins what came
-                 again (UDP_SEGMENT, UDP_GRO of Linux): the way through the kernel is taken once for all of them
-    ManyAtOnce   a system call takes many packets (`sendmmsg`, `recvmmsg` of Linux, which Python's socket module lacks)
-    OneByOne     a system call for each packet
+    OffloadPacketSocket   Linux UDP_SEGMENT and UDP_GRO: a batch traverses the kernel once
+    MmsgPacketSocket      Linux `sendmmsg` and `recvmmsg`, which Python's socket module lacks
+    PlainPacketSocket     one system call per packet
 
 The structures of `sendmmsg` lie in numpy arrays, so that filling them in for many packets takes as long as for one.
 
@@ -27,14 +26,14 @@ from numpy.typing import NDArray
 
 Address = tuple[str, int]
 
-MOST = 256
-"""Packets of one call; chosen: by then the call itself costs next to nothing."""
-_SEGMENT, _JOIN = 103, 104  # UDP_SEGMENT, UDP_GRO
-_SEGMENTS, _LARGEST, _HEADERS = 64, 65_535, 42  # of a piece; headers count as the smallest of it
+MAX_PACKETS_PER_CALL = 256
+"""Packets per system call, chosen so that the call overhead is negligible."""
+_UDP_SEGMENT, _UDP_GRO = 103, 104
+_MAX_SEGMENTS, _MAX_GSO_BYTES, _HEADER_BYTES = 64, 65_535, 42  # limits of one offloaded send
 _INT, _CONTROL = struct.Struct("=i"), socket.CMSG_SPACE(4)
-_NOTHING_NOW = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS})
-_VECTOR = np.dtype([("base", np.uint64), ("length", np.uint64)])
-_HEADER = np.dtype(
+_RETRY_ERRNOS = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS})
+_IOVEC = np.dtype([("base", np.uint64), ("length", np.uint64)])
+_MMSGHDR = np.dtype(
     [
         ("name", np.uint64),
         ("name_length", np.uint32),
@@ -53,94 +52,97 @@ _libc: Any = ctypes.CDLL(None, use_errno=True)
 
 
 class PacketSocket(Protocol):
-    """Sends and receives batches; never waits."""
+    """Non-blocking socket that sends and receives batches of packets."""
 
     def send(self, target: int, packets: NDArray[np.uint8]) -> int:
-        """Send rows to one of the addresses; how many the system has taken."""
+        """Send each row of `packets` to address number `target` and return how many were accepted."""
 
     def receive(self, buffer: NDArray[np.uint8], lengths: NDArray[np.uint32]) -> int:
-        """Receive into rows; how many have come, and the bytes of each."""
+        """Receive packets into the rows of `buffer`, store their `lengths` and return their count."""
 
 
-def many_at_once() -> bool:
-    """Whether this system has the calls, and these structures."""
+def supports_mmsg() -> bool:
+    """Return whether `sendmmsg` and `recvmmsg` are available with the expected struct layout."""
     fits = sys.platform == "linux" and sys.byteorder == "little" and ctypes.sizeof(ctypes.c_void_p) == 8
     return fits and hasattr(_libc, "sendmmsg") and hasattr(_libc, "recvmmsg")
 
 
-def segmented(sock: socket.socket) -> bool:
-    """Whether the kernel cuts and joins packets; it does so for this socket from now on."""
+def enable_udp_offload(sock: socket.socket) -> bool:
+    """Try to enable UDP segmentation and receive offload on `sock`, and return whether it worked."""
     if sys.platform != "linux":
         return False
     try:
-        sock.getsockopt(socket.IPPROTO_UDP, _SEGMENT)
-        sock.setsockopt(socket.IPPROTO_UDP, _JOIN, 1)
+        sock.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)
+        sock.setsockopt(socket.IPPROTO_UDP, _UDP_GRO, 1)
     except OSError:
         return False
     return True
 
 
-def packet_socket(sock: socket.socket, addresses: Sequence[Address], piece: int) -> PacketSocket:
-    """The quickest that works here. The socket is an IPv4 one that does not block; `piece` see `Segmented`."""
-    if segmented(sock):
-        return Segmented(sock, addresses, piece)
-    return ManyAtOnce(sock, addresses) if many_at_once() else OneByOne(sock, addresses)
+def make_packet_socket(sock: socket.socket, addresses: Sequence[Address], gso_size: int) -> PacketSocket:
+    """Wrap a non-blocking IPv4 socket in the fastest `PacketSocket` that this system supports."""
+    if enable_udp_offload(sock):
+        return OffloadPacketSocket(sock, addresses, gso_size)
+    return MmsgPacketSocket(sock, addresses) if supports_mmsg() else PlainPacketSocket(sock, addresses)
 
 
-class Segmented:
-    """Pieces that the kernel cuts.
+class OffloadPacketSocket:
+    """Packet socket that lets the kernel segment and coalesce packets.
 
     Args:
-        sock, addresses: as for `OneByOne`.
-        piece: bytes that an interface on the way takes uncut; a longer one would be cut before it waits for its wire.
+        sock, addresses: See `PlainPacketSocket`.
+        gso_size: Bytes that the interfaces accept unsegmented. Larger sends would be split before queueing for the
+            link.
     """
 
-    def __init__(self, sock: socket.socket, addresses: Sequence[Address], piece: int) -> None:
-        self._sock, self._addresses, self._piece = sock, list(addresses), piece
-        self._joined = np.empty(_LARGEST, np.uint8)
+    def __init__(self, sock: socket.socket, addresses: Sequence[Address], gso_size: int) -> None:
+        self._sock, self._addresses, self._gso_size = sock, list(addresses), gso_size
+        self._coalesced = np.empty(_MAX_GSO_BYTES, np.uint8)
 
     def send(self, target: int, packets: NDArray[np.uint8]) -> int:
         packets = np.ascontiguousarray(packets)
-        width, address = packets.shape[1], self._addresses[target]
-        together = max(1, min(_SEGMENTS, (min(self._piece, _LARGEST) - _HEADERS) // width))
-        cut = [(socket.IPPROTO_UDP, _SEGMENT, struct.pack("=H", width))]
-        for begin in range(0, len(packets), together):
-            part = packets[begin : begin + together]
+        packet_size, address = packets.shape[1], self._addresses[target]
+        per_call = max(1, min(_MAX_SEGMENTS, (min(self._gso_size, _MAX_GSO_BYTES) - _HEADER_BYTES) // packet_size))
+        ancillary = [(socket.IPPROTO_UDP, _UDP_SEGMENT, struct.pack("=H", packet_size))]
+        for begin in range(0, len(packets), per_call):
+            batch = packets[begin : begin + per_call]
             try:
-                self._sock.sendmsg([part.data], cut if len(part) > 1 else [], 0, address)
+                self._sock.sendmsg([batch.data], ancillary if len(batch) > 1 else [], 0, address)
             except OSError as error:
-                if error.errno in _NOTHING_NOW:
+                if error.errno in _RETRY_ERRNOS:
                     return begin
                 raise
         return len(packets)
 
     def receive(self, buffer: NDArray[np.uint8], lengths: NDArray[np.uint32]) -> int:
-        got, joined = 0, self._joined
-        while len(buffer) - got >= _SEGMENTS:
+        num_received, coalesced = 0, self._coalesced
+        while len(buffer) - num_received >= _MAX_SEGMENTS:
             try:
-                size, told, *_ = self._sock.recvmsg_into([joined.data], _CONTROL)
+                size, ancillary, *_ = self._sock.recvmsg_into([coalesced.data], _CONTROL)
             except OSError as error:
-                if error.errno in _NOTHING_NOW:
+                if error.errno in _RETRY_ERRNOS:
                     break
                 raise
-            width = next((_INT.unpack(data[:4])[0] for _, kind, data in told if kind == _JOIN), size)
-            whole, rest = divmod(size, width)
-            buffer[got : got + whole, :width] = joined[: whole * width].reshape(whole, width)
-            lengths[got : got + whole] = width
-            got += whole
+            packet_size = next((_INT.unpack(data[:4])[0] for _, kind, data in ancillary if kind == _UDP_GRO), size)
+            num_full, rest = divmod(size, packet_size)
+            buffer[num_received : num_received + num_full, :packet_size] = coalesced[: num_full * packet_size].reshape(
+                num_full, packet_size
+            )
+            lengths[num_received : num_received + num_full] = packet_size
+            num_received += num_full
             if rest:
-                buffer[got, :rest] = joined[size - rest : size]
-                lengths[got] = rest
-                got += 1
-        return got
+                buffer[num_received, :rest] = coalesced[size - rest : size]
+                lengths[num_received] = rest
+                num_received += 1
+        return num_received
 
 
-class OneByOne:
-    """A system call for each packet.
+class PlainPacketSocket:
+    """Packet socket that makes one system call per packet.
 
     Args:
-        sock: of UDP, that does not block.
-        addresses: where packets may be sent, by number.
+        sock: Non-blocking UDP socket.
+        addresses: Destination addresses, indexed by target.
     """
 
     def __init__(self, sock: socket.socket, addresses: Sequence[Address]) -> None:
@@ -151,7 +153,7 @@ class OneByOne:
             try:
                 self._sock.sendto(packet, self._addresses[target])
             except OSError as error:
-                if error.errno in _NOTHING_NOW:
+                if error.errno in _RETRY_ERRNOS:
                     return number
                 raise
         return len(packets)
@@ -161,14 +163,14 @@ class OneByOne:
             try:
                 lengths[number] = self._sock.recv_into(row)
             except OSError as error:
-                if error.errno in _NOTHING_NOW:
+                if error.errno in _RETRY_ERRNOS:
                     return number
                 raise
         return len(buffer)
 
 
-class ManyAtOnce:
-    """A system call for up to `MOST` packets; arguments as for `OneByOne`."""
+class MmsgPacketSocket:
+    """Packet socket that moves up to `MAX_PACKETS_PER_CALL` packets per system call."""
 
     def __init__(self, sock: socket.socket, addresses: Sequence[Address]) -> None:
         self._sock = sock
@@ -176,50 +178,54 @@ class ManyAtOnce:
             struct.pack("=H", socket.AF_INET) + struct.pack("!H4s8x", p, socket.inet_aton(h)) for h, p in addresses
         ]
         self._names = np.frombuffer(b"".join(names), np.uint8).reshape(len(names), -1).copy()
-        self._out, self._in = _Calls(), _Calls()
+        self._out, self._in = _MmsgBuffers(), _MmsgBuffers()
         self._out.headers["name_length"] = self._names.shape[1]
 
     def send(self, target: int, packets: NDArray[np.uint8]) -> int:
         packets = np.ascontiguousarray(packets)
-        calls, done = self._out, 0
-        calls.headers["name"] = self._names.ctypes.data + target * self._names.shape[1]
+        buffers, done = self._out, 0
+        buffers.headers["name"] = self._names.ctypes.data + target * self._names.shape[1]
         while done < len(packets):
-            count = calls.point(packets[done : done + MOST])
-            sent = self._checked(_libc.sendmmsg(self._sock.fileno(), calls.pointer, count, 0))
+            count = buffers.set_rows(packets[done : done + MAX_PACKETS_PER_CALL])
+            sent = self._checked(_libc.sendmmsg(self._sock.fileno(), buffers.pointer, count, 0))
             done += sent
             if sent < count:
                 break
         return done
 
     def receive(self, buffer: NDArray[np.uint8], lengths: NDArray[np.uint32]) -> int:
-        calls = self._in
-        count = calls.point(buffer[:MOST])
-        got = self._checked(_libc.recvmmsg(self._sock.fileno(), calls.pointer, count, socket.MSG_DONTWAIT, None))
-        lengths[:got] = calls.headers["length"][:got]
-        return got
+        buffers = self._in
+        count = buffers.set_rows(buffer[:MAX_PACKETS_PER_CALL])
+        num_received = self._checked(
+            _libc.recvmmsg(self._sock.fileno(), buffers.pointer, count, socket.MSG_DONTWAIT, None)
+        )
+        lengths[:num_received] = buffers.headers["length"][:num_received]
+        return num_received
 
     def _checked(self, result: int) -> int:
         if result >= 0:
             return result
         number = ctypes.get_errno()
-        if number in _NOTHING_NOW:
+        if number in _RETRY_ERRNOS:
             return 0
         raise OSError(number, os.strerror(number))
 
 
-class _Calls:
-    """The structures of one call."""
+class _MmsgBuffers:
+    """The `mmsghdr` and `iovec` arrays for `sendmmsg` or `recvmmsg`."""
 
     def __init__(self) -> None:
-        self._vectors = np.zeros(MOST, _VECTOR)
-        self.headers = np.zeros(MOST, _HEADER)
-        self.headers["vector"] = self._vectors.ctypes.data + _VECTOR.itemsize * np.arange(MOST, dtype=np.uint64)
+        self._vectors = np.zeros(MAX_PACKETS_PER_CALL, _IOVEC)
+        self.headers = np.zeros(MAX_PACKETS_PER_CALL, _MMSGHDR)
+        self.headers["vector"] = self._vectors.ctypes.data + _IOVEC.itemsize * np.arange(
+            MAX_PACKETS_PER_CALL, dtype=np.uint64
+        )
         self.headers["vectors"] = 1
         self.pointer = ctypes.c_void_p(self.headers.ctypes.data)
-        self._numbers = np.arange(MOST, dtype=np.uint64)
+        self._numbers = np.arange(MAX_PACKETS_PER_CALL, dtype=np.uint64)
 
-    def point(self, rows: NDArray[np.uint8]) -> int:
-        """Let the call be about these rows; how many they are."""
+    def set_rows(self, rows: NDArray[np.uint8]) -> int:
+        """Point the iovecs at `rows` and return their count."""
         count = len(rows)
         self._vectors["base"][:count] = self._numbers[:count] * rows.strides[0] + rows.ctypes.data
         self._vectors["length"][:count] = rows.shape[1]

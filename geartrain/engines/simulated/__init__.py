@@ -4,17 +4,17 @@ from torch import __version__ as _installed
 
 from geartrain.common.errors import ConfigurationError
 
-OLDEST, NEWEST = (2, 10), (2, 14)
-"""The PyTorch releases that the simulator was tried with; it uses private names of theirs."""
+MIN_TORCH_VERSION, MAX_TORCH_VERSION = (2, 10), (2, 14)
+"""Range of PyTorch versions that the simulator, which uses private PyTorch APIs, was tested with."""
 
 
-def check_release(installed: str) -> None:
-    """ConfigurationError for a PyTorch release that the simulator was not tried with."""
-    if not OLDEST <= tuple(map(int, installed.split(".")[:2])) <= NEWEST:
+def check_torch_version(installed: str) -> None:
+    """Raise `ConfigurationError` if the simulator was not tested with this PyTorch version."""
+    if not MIN_TORCH_VERSION <= tuple(map(int, installed.split(".")[:2])) <= MAX_TORCH_VERSION:
         raise ConfigurationError(
             f"the simulator works with PyTorch 2.10 to 2.14, and this is PyTorch {installed}.\n"
             "  pip install 'torch>=2.10,<2.15'; attach, init, geartrain run and geartrain doctor work without it"
         )
 
 
-check_release(_installed)
+check_torch_version(_installed)

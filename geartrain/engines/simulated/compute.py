@@ -1,10 +1,11 @@
-"""Compute in virtual time: every operation a rank runs is priced on its device and charged to its clock, as it runs.
+"""Advances each rank's virtual clock by the estimated device time of every operator it runs.
 
-Because charges fall inside forward and backward, what a program overlaps with communication is overlapped here too.
+Time is charged during the forward and backward passes, so computation that a program overlaps with communication is
+overlapped in the simulation too.
 
-A device with two lanes (`ComputeModel.queued`) has a host that launches ahead: an activity's `host` is where that
-stands, its `now` where the device does. Waiting for communication holds up the device alone; reading a number and the
-end of a step hold up the host until the device is done.
+On a device with asynchronous launches (`ComputeModel.is_async`), the host runs ahead: a thread's `host_time` is the
+host clock and its `now` is the device clock. Waiting for communication blocks only the device. Reading a scalar or
+ending a step blocks the host until the device is done.
 """
 
 from __future__ import annotations
@@ -17,217 +18,231 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Parameter
 
-from geartrain.common.torch_compat import READ_NUMBER, DispatchMode, FakeTensor, OpOverload
-from geartrain.engines.simulated.core.scheduler import Activity, Kernel, Stopped
-from geartrain.engines.simulated.repeats import Repeats
+from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
+from geartrain.engines.simulated.core.scheduler import Scheduler, SimThread, SimulationStopped
+from geartrain.engines.simulated.region_cache import RecordedRegionCache
 from geartrain.perf.capture import accounting
-from geartrain.perf.capture.accounting import Works
-from geartrain.perf.capture.op_cost import FREE, OpCosts
-from geartrain.perf.cluster.fault_schedule import Occurrence
-from geartrain.perf.cluster.placement import Pace
+from geartrain.perf.capture.accounting import OpCostSequence
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.cluster.fault_schedule import FaultOccurrence
+from geartrain.perf.cluster.placement import DeviceSpeed
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.compute import ComputeModel, Work
-from geartrain.perf.compute.hosts import HostShare
-from geartrain.perf.compute.lanes import Fronts, Launch
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.compute.offload import HostShare
+from geartrain.perf.compute.stream_clocks import KernelLaunch, StreamClocks
 
 
-class Pacer:
-    """How fast one rank computes now: its device's speed, jitter and straggling, drawn anew for every step.
+class SpeedSampler:
+    """Samples a rank's compute speed for every step from device speed, jitter and straggling.
 
-    Where a program marks no steps (a script), drawn anew each time that it has stood still for others.
+    If the program marks no steps (a script), the speed is resampled each time the rank has blocked on other ranks.
 
     Args:
-        pace: what the cluster says of the device.
-        seed: of this rank's stream.
-        slowdowns: planned ones, in order of time.
+        pace: Speed settings of the device, from the cluster.
+        seed: Seed of this rank's random stream.
+        slowdowns: Injected slowdowns, in time order.
 
     Attributes:
-        slowness: factor on the time that an operation takes; holds until `changes_at`.
+        slowdown: Multiplier on operator times, valid until `next_change_time`.
     """
 
-    def __init__(self, pace: Pace, seed: int, slowdowns: Iterable[Occurrence] = ()) -> None:
+    def __init__(self, pace: DeviceSpeed, seed: int, slowdowns: Iterable[FaultOccurrence] = ()) -> None:
         self._pace = pace
         self._random = random.Random(seed)
         self.varies = pace.jitter > 0.0 or pace.straggler is not None
-        self._drawn = self.slowness = 1.0 / pace.speed
-        self._planned, self._active = iter(slowdowns), list[Occurrence]()
-        self._following = next(self._planned, None)
-        self.changes_at = self._following.time if self._following else inf
+        self._sampled_slowdown = self.slowdown = 1.0 / pace.speed
+        self._scheduled, self._active = iter(slowdowns), list[FaultOccurrence]()
+        self._next_fault = next(self._scheduled, None)
+        self.next_change_time = self._next_fault.time if self._next_fault else inf
 
     def advance(self, now: float) -> None:
-        """The clock has come to `changes_at`: planned slowdowns begin and end. Of several the strongest counts."""
-        while self._following is not None and self._following.time <= now:
-            self._active.append(self._following)
-            self._following = next(self._planned, None)
-        self._active = [one for one in self._active if one.until > now]
-        ends = [one.until for one in self._active]
-        self.changes_at = min([*ends, self._following.time if self._following else inf])
-        self._set()
+        """Start and end the injected slowdowns due by `now`. If several overlap, the strongest applies."""
+        while self._next_fault is not None and self._next_fault.time <= now:
+            self._active.append(self._next_fault)
+            self._next_fault = next(self._scheduled, None)
+        self._active = [fault for fault in self._active if fault.until > now]
+        ends = [fault.until for fault in self._active]
+        self.next_change_time = min([*ends, self._next_fault.time if self._next_fault else inf])
+        self._update_slowdown()
 
-    def _set(self) -> None:
-        self.slowness = self._drawn / min((one.action.value for one in self._active), default=1.0)
+    def _update_slowdown(self) -> None:
+        self.slowdown = self._sampled_slowdown / min((fault.action.value for fault in self._active), default=1.0)
 
-    def draw(self) -> None:
-        """A new step begins."""
+    def resample(self) -> None:
+        """Sample the compute speed for a new step."""
         if not self.varies:
             return
         pace = self._pace
         factor = max(0.1, 1.0 + pace.jitter * self._random.gauss(0.0, 1.0)) if pace.jitter else 1.0
         if pace.straggler is not None and self._random.random() < pace.straggler.probability:
             factor *= pace.straggler.factor
-        self._drawn = factor / pace.speed
-        self._set()
+        self._sampled_slowdown = factor / pace.speed
+        self._update_slowdown()
 
     def state(self) -> tuple[Any, float]:
-        """Where the stream stands and what was drawn last."""
-        return self._random.getstate(), self._drawn
+        """Return the RNG state and the last sampled slowdown."""
+        return self._random.getstate(), self._sampled_slowdown
 
     def load_state(self, state: tuple[Any, float]) -> None:
-        """Go on where `state` was taken."""
-        random_state, self._drawn = state
+        """Restore the RNG state and slowdown returned by `state`."""
+        random_state, self._sampled_slowdown = state
         self._random.setstate(random_state)
-        self._set()
+        self._update_slowdown()
 
 
-class Prices:
-    """Seconds of work on one device, looked up once per distinct work; shared by all ranks with such a device.
+class OpTimeCache:
+    """Caches estimated operator times for one device type, shared by all ranks that use it.
 
     Args:
-        model: prices what the device does.
-        device: of the rank.
-        host: the rank's share of it, for what is done there.
+        compute_model: Estimates the time of operators on the device.
+        device: The rank's device.
+        host: The rank's share of the host, for operators that run there.
     """
 
-    def __init__(self, model: ComputeModel, device: Device, host: HostShare | None = None) -> None:
-        self._model, self._device, self._host = model, device, host
-        self.queued = model.queued
-        self._launches: dict[Work, tuple[Launch, ...]] = {}
-        self._known: dict[Work, float] = {}
-        self._by_identity: dict[int, tuple[Work, float]] = {}
-        self._lists: dict[Works, tuple[float, ...]] = {}
+    def __init__(self, compute_model: ComputeModel, device: Device, host: HostShare | None = None) -> None:
+        self._compute_model, self._device, self._host = compute_model, device, host
+        self.queued = compute_model.is_async
+        self._launches: dict[OpCost, tuple[KernelLaunch, ...]] = {}
+        self._seconds_by_op: dict[OpCost, float] = {}
+        self._by_identity: dict[int, tuple[OpCost, float]] = {}
+        self._seconds_by_sequence: dict[OpCostSequence, tuple[float, ...]] = {}
 
-    def of(self, work: Work) -> float:
-        # The cost cache hands out the same object for the same operation: its identity is the quick key, and the entry
-        # keeps it alive.
-        entry = self._by_identity.get(id(work))
+    def op_seconds(self, op_cost: OpCost) -> float:
+        """Return the estimated time of one operator, in seconds."""
+        # The cost cache returns the same object for the same operator, so its id is a fast key. The entry keeps the
+        # object alive.
+        entry = self._by_identity.get(id(op_cost))
         if entry is None:
-            seconds = self._known.get(work)
+            seconds = self._seconds_by_op.get(op_cost)
             if seconds is None:
-                on_host = self._on_host(work)
-                seconds = self._model.seconds(work, self._device) if on_host is None else on_host
-                self._known[work] = seconds
-            if work.key is None:
+                host_seconds = self._host_seconds(op_cost)
+                seconds = self._compute_model.seconds(op_cost, self._device) if host_seconds is None else host_seconds
+                self._seconds_by_op[op_cost] = seconds
+            if op_cost.key is None:
                 return seconds
-            entry = self._by_identity[id(work)] = (work, seconds)
+            entry = self._by_identity[id(op_cost)] = (op_cost, seconds)
         return entry[1]
 
-    def _on_host(self, work: Work) -> float | None:
-        """What it takes if the host does it, else None."""
-        return None if self._host is None else self._host.seconds(work)
+    def _host_seconds(self, op_cost: OpCost) -> float | None:
+        """Return the operator's time in seconds if it runs on the host, otherwise None."""
+        return None if self._host is None else self._host.seconds(op_cost)
 
-    def launches_of(self, work: Work) -> tuple[Launch, ...]:
-        """The kernels of a piece of work on a device with two lanes."""
-        launches = self._launches.get(work)
+    def kernel_launches(self, op_cost: OpCost) -> tuple[KernelLaunch, ...]:
+        """Return the kernel launches of an operator on a device with asynchronous launches."""
+        launches = self._launches.get(op_cost)
         if launches is None:
-            on_host = self._on_host(work)
-            if on_host is None:
-                launches = self._model.launches(work, self._device)
+            host_seconds = self._host_seconds(op_cost)
+            if host_seconds is None:
+                launches = self._compute_model.launches(op_cost, self._device)
             else:
-                launches = (Launch(0.0, on_host),)
-            self._launches[work] = launches
+                launches = (KernelLaunch(0.0, host_seconds),)
+            self._launches[op_cost] = launches
         return launches
 
-    def of_all(self, works: Works) -> tuple[float, ...]:
-        seconds = self._lists.get(works)
+    def all_op_seconds(self, op_costs: OpCostSequence) -> tuple[float, ...]:
+        seconds = self._seconds_by_sequence.get(op_costs)
         if seconds is None:
-            seconds = self._lists[works] = tuple(map(self.of, works.items))
+            seconds = self._seconds_by_sequence[op_costs] = tuple(map(self.op_seconds, op_costs.items))
         return seconds
 
 
-class ChargeMode(DispatchMode):
-    """Charges every operation of one activity to its clock; entered in its thread.
+class OpTimingMode(DispatchMode):
+    """Dispatch mode that adds the time of every operator to the clock of one simulated thread.
 
-    Programs may compile: of compiled code it sees the operations that stay calls of PyTorch's library.
+    Enter it in that thread. In compiled code, it sees only the operators that remain PyTorch library calls.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(self, kernel: Kernel, activity: Activity, costs: OpCosts, prices: Prices, pacer: Pacer) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        thread: SimThread,
+        costs: OpCostCache,
+        op_times: OpTimeCache,
+        speed_sampler: SpeedSampler,
+    ) -> None:
         super().__init__()
-        self._kernel, self._activity, self._cost, self._prices, self._pacer = kernel, activity, costs, prices, pacer
-        self.resting = False
-        """Whether somebody else charges what computes."""
-        self.written: list[Work] | None = None
-        """The work that is seen, while a record is made of it."""
-        self._by_hand = 0
-        self.repeats = Repeats(self)
+        self._scheduler, self._thread, self._cost, self._op_times, self._speed_sampler = (
+            scheduler,
+            thread,
+            costs,
+            op_times,
+            speed_sampler,
+        )
+        self.suspended = False
+        """Whether this mode skips operators because their time is charged elsewhere."""
+        self.recorded_ops: list[OpCost] | None = None
+        """Costs of the operators seen during a recording, or None when not recording."""
+        self._explicit_calls = 0
+        self.repeats = RecordedRegionCache(self)
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
         return True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        fake = False
-        for kind in types:
-            if issubclass(kind, FakeTensor):
-                fake = True  # shapes are being worked out; nothing is computed
-            elif kind is not Tensor and kind is not Parameter:
+        is_fake = False
+        for tensor_type in types:
+            if issubclass(tensor_type, FakeTensor):
+                is_fake = True  # shape propagation only; nothing is computed
+            elif tensor_type is not Tensor and tensor_type is not Parameter:
                 return NotImplemented  # a tensor subclass (DTensor) runs its local operations, which come back here
         if not isinstance(func, OpOverload):
-            return self.look_into(func, args, kwargs or {})
+            return self.run_higher_order_op(func, args, kwargs or {})
         result = func(*args, **kwargs) if kwargs else func(*args)
-        if self.resting:
+        if self.suspended:
             return result
-        work = self._cost(func, args, kwargs, result)
-        if work is not FREE:
-            if not fake and not accounting.paused():
-                if self.written is not None:
-                    self.written.append(work)
-                self._charge(work)
-        elif func is READ_NUMBER and self._prices.queued:
-            self._by_hand += 1
-            self._activity.host = self._activity.now
+        op_cost = self._cost(func, args, kwargs, result)
+        if op_cost is not ZERO_COST:
+            if not is_fake and not accounting.is_charging_paused():
+                if self.recorded_ops is not None:
+                    self.recorded_ops.append(op_cost)
+                self._charge(op_cost)
+        elif func is TENSOR_ITEM_OP and self._op_times.queued:
+            self._explicit_calls += 1
+            self._thread.host_time = self._thread.now
         return result
 
     def calls(self) -> int:
-        """Grows with all that the program does to the clock besides computing."""
-        return self._activity.calls + self._by_hand
+        """Return a counter of the program's clock interactions other than dispatched operators."""
+        return self._thread.calls + self._explicit_calls
 
-    def charge(self, work: Work) -> None:
-        """See `Account`."""
-        self._by_hand += 1
-        self._charge(work)
+    def charge(self, op_cost: OpCost) -> None:
+        """Advance the thread's clock by the time of one operator."""
+        self._explicit_calls += 1
+        self._charge(op_cost)
 
-    def _charge(self, work: Work) -> None:
-        if self._kernel.stopping:
-            raise Stopped
-        if self._activity.now >= self._pacer.changes_at:
-            self._pacer.advance(self._activity.now)
-        if self._prices.queued:
-            self._launch(work)
+    def _charge(self, op_cost: OpCost) -> None:
+        if self._scheduler.stopping:
+            raise SimulationStopped
+        if self._thread.now >= self._speed_sampler.next_change_time:
+            self._speed_sampler.advance(self._thread.now)
+        if self._op_times.queued:
+            self._launch(op_cost)
         else:
-            self._activity.now += self._prices.of(work) * self._pacer.slowness
-        self._activity.polls = 0
+            self._thread.now += self._op_times.op_seconds(op_cost) * self._speed_sampler.slowdown
+        self._thread.polls = 0
 
-    def _launch(self, work: Work) -> None:
-        """The host takes its time whatever the device's pace."""
-        activity, slowness = self._activity, self._pacer.slowness
-        fronts = Fronts(activity.host, activity.now)
-        for launch in self._prices.launches_of(work):
-            fronts.run(Launch(launch.host, launch.device * slowness, launch.blocks))
-        activity.host, activity.now = fronts.host, fronts.device
+    def _launch(self, op_cost: OpCost) -> None:
+        """Launch an operator's kernels. The slowdown applies to device time only, not to host time."""
+        thread, slowdown = self._thread, self._speed_sampler.slowdown
+        clocks = StreamClocks(thread.host_time, thread.now)
+        for launch in self._op_times.kernel_launches(op_cost):
+            clocks.run(KernelLaunch(launch.host, launch.device * slowdown, launch.blocking))
+        thread.host_time, thread.now = clocks.host, clocks.device
 
-    def charge_all(self, works: Works) -> None:
-        """See `Account`."""
-        self._by_hand += 1
-        if self._kernel.stopping:
-            raise Stopped
-        if self._prices.queued or self._pacer.changes_at < inf:
-            for work in works.items:
+    def charge_all(self, op_costs: OpCostSequence) -> None:
+        """Advance the thread's clock by the time of a sequence of operators."""
+        self._explicit_calls += 1
+        if self._scheduler.stopping:
+            raise SimulationStopped
+        if self._op_times.queued or self._speed_sampler.next_change_time < inf:
+            for work in op_costs.items:
                 self._charge(work)
             return
-        now, slowness = self._activity.now, self._pacer.slowness
-        for seconds in self._prices.of_all(works):
-            now += seconds * slowness  # one by one, to the same last bit as with `charge`
-        self._activity.now = now
-        self._activity.polls = 0
+        now, slowdown = self._thread.now, self._speed_sampler.slowdown
+        for seconds in self._op_times.all_op_seconds(op_costs):
+            now += seconds * slowdown  # added one by one to stay bitwise equal to `charge`
+        self._thread.now = now
+        self._thread.polls = 0

@@ -7,52 +7,63 @@ from typing import Any
 
 import torch
 
-from geartrain.engines.simulated.compute import Pacer
-from geartrain.engines.simulated.core.scheduler import Event
+from geartrain.engines.simulated.compute import SpeedSampler
+from geartrain.engines.simulated.control_log import SimulatedControlLog
+from geartrain.engines.simulated.core.scheduler import SimEvent
 from geartrain.engines.simulated.fabric import Fabric, RankState
-from geartrain.engines.simulated.ledger import SimulatedLedger
 from geartrain.perf.trace.log import RankLog
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import ControlPlane, Ledger
+from geartrain.training.core.control_plane import ControlLog, ControlPlane
 
 
 class SimulatedControlPlane(ControlPlane):
-    """See `ControlPlane`.
+    """`ControlPlane` implementation for a simulated rank.
 
     Args:
-        ctx: whose; its streams are made when they are asked for.
-        state: of the rank.
-        generators: those that were.
-        pacer: draws how fast the rank computes.
+        ctx: The rank's context, which creates random generators on demand.
+        state: The rank's simulation state.
+        generators: The generators created so far, by purpose.
+        speed_sampler: Samples the rank's compute speed.
     """
 
-    virtual = True
+    has_virtual_clock = True
 
     def __init__(
-        self, ctx: Context, fabric: Fabric, state: RankState, generators: dict[str, torch.Generator], pacer: Pacer
+        self,
+        ctx: Context,
+        fabric: Fabric,
+        state: RankState,
+        generators: dict[str, torch.Generator],
+        speed_sampler: SpeedSampler,
     ) -> None:
-        self._ctx, self._fabric, self._state, self._generators, self._pacer = ctx, fabric, state, generators, pacer
+        self._ctx, self._fabric, self._state, self._generators, self._speed_sampler = (
+            ctx,
+            fabric,
+            state,
+            generators,
+            speed_sampler,
+        )
         self.elastic = fabric.elastic
 
-    def ledger(self, name: str) -> Ledger:
-        return SimulatedLedger(self._fabric, name)
+    def open_control_log(self, name: str) -> ControlLog:
+        return SimulatedControlLog(self._fabric, name)
 
     def random_state(self) -> dict[str, Any]:
         streams = {purpose: generator.get_state() for purpose, generator in self._generators.items()}
-        # The step, too: a rank that marks none has its pace drawn in another way.
-        return {"streams": streams, "pace": self._pacer.state(), "step": self._state.step}
+        # Save the step too: a rank that marks no steps samples its speed differently.
+        return {"streams": streams, "pace": self._speed_sampler.state(), "step": self._state.step}
 
     def load_random_state(self, state: Mapping[str, Any]) -> None:
         for purpose, stream in state["streams"].items():
             self._ctx.rng(purpose).set_state(stream)
         if "pace" in state:
-            self._pacer.load_state(state["pace"])
+            self._speed_sampler.load_state(state["pace"])
             self._state.step = state["step"]
 
-    def go_on_at(self, moment: float) -> None:
-        kernel = self._fabric.kernel
-        if moment > kernel.me().now:
-            kernel.wait(Event("the moment at which the saved run continues"), moment)
+    def resume_clock_at(self, timestamp: float) -> None:
+        scheduler = self._fabric.scheduler
+        if timestamp > scheduler.current_thread().now:
+            scheduler.wait(SimEvent("the moment at which the saved run continues"), timestamp)
 
     def written(self) -> RankLog:
         return self._state.log

@@ -1,12 +1,12 @@
-"""Datagrams in virtual time: a batch of packets is one transfer that nobody needs to wait for.
+"""Simulated datagrams: each batch of packets is one fire-and-forget transfer.
 
     sent      the batches from one rank to another leave one after another, each as one flow over the route's links;
               a batch to several ranks is a flow to each of them, as a switch has a port for each
     arrived   one latency after the last byte has left, all packets of the batch together, into an unbounded inbox
 
-So a packet is as long under way as its batch: a protocol that wants the times of single packets sends them singly.
-Nothing is lost here but what a planned event of the cluster loses; whoever wants other losses draws them from a seed
-where packets are received.
+A packet is therefore in flight as long as its batch; send packets individually to time them individually. Packets are
+dropped only by the cluster's injected faults. To model other losses, sample them from a seeded generator at the
+receiver.
 """
 
 from __future__ import annotations
@@ -18,115 +18,115 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from geartrain.engines.simulated.core.scheduler import Event
+from geartrain.engines.simulated.core.scheduler import SimEvent
 from geartrain.engines.simulated.fabric import Fabric
-from geartrain.perf.trace.log import Op
+from geartrain.perf.trace.log import CommOp
 from geartrain.training.core.datagrams import Datagrams, Packets
 
-_ROOM = 1 << 62  # an inbox has no end
+_INBOX_CAPACITY = 1 << 62  # inboxes are unbounded
 
 
 @dataclass(slots=True)
-class _Batch:
+class _PacketBatch:
     packets: Packets
-    op: Op
-    last: bool  # of those that were sent together: with it the operation is done
+    op: CommOp
+    is_last: bool  # the last batch of a multicast completes the operation
 
 
 @dataclass(eq=False)
-class Post:
-    """What the endpoints of one name share: inboxes, and the batches on their way between two ranks."""
+class DatagramHub:
+    """State shared by the datagram endpoints of one name: inboxes and in-flight batches."""
 
     inboxes: dict[int, deque[Packets]] = field(default_factory=dict)
-    came: dict[int, Event] = field(default_factory=dict)
-    lines: dict[tuple[int, int], deque[_Batch]] = field(default_factory=dict)
+    arrival_events: dict[int, SimEvent] = field(default_factory=dict)
+    send_queues: dict[tuple[int, int], deque[_PacketBatch]] = field(default_factory=dict)
 
 
 class SimulatedDatagrams(Datagrams):
-    """See `Datagrams` and the module.
+    """A rank's datagram endpoint on the simulated network.
 
     Args:
-        fabric: of the run.
-        name: the same on all ranks, of this endpoint only.
-        rank: whose.
+        fabric: Shared simulation state.
+        name: Unique name of the endpoint, the same on all ranks.
+        rank: The rank that owns the endpoint.
     """
 
-    room = _ROOM
+    receive_buffer_bytes = _INBOX_CAPACITY
 
     def __init__(self, fabric: Fabric, name: str, rank: int) -> None:
         self._fabric, self._name, self._rank = fabric, name, rank
         self.reliable = not fabric.loses_datagrams
-        self._post = fabric.posts.setdefault(name, Post())
-        self._post.inboxes.setdefault(rank, deque())
-        self._operation: Op | None = None
+        self._hub = fabric.datagram_hubs.setdefault(name, DatagramHub())
+        self._hub.inboxes.setdefault(rank, deque())
+        self._operation: CommOp | None = None
         self._num_operations = self._num_sends = 0
 
     def send(self, targets: Sequence[int], packets: Packets) -> None:
         if not len(packets) or not targets:
             return
-        activity = self._fabric.kernel.sync()
+        thread = self._fabric.scheduler.sync()
         op = self._operation
         if op is None:
             key = (self._name, "d", self._rank, self._num_sends)
-            op = Op(key, "send", 0, 0, activity.now, activity.name, (self._rank,), packets.nbytes)
-            activity.state.rank.log.ops.append(op)
+            op = CommOp(key, "send", 0, 0, thread.now, thread.name, (self._rank,), packets.nbytes)
+            thread.state.rank.log.ops.append(op)
             self._num_sends += 1
         op.nbytes += packets.nbytes * len(targets)
         op.messages += len(packets) * len(targets)
-        taken = packets.copy()
+        packets_copy = packets.copy()
         for target in targets:
-            line = self._post.lines.setdefault((self._rank, target), deque())
-            line.append(_Batch(taken, op, op is not self._operation and target == targets[-1]))
-            if len(line) == 1:
-                self._transfer(target, line)
+            send_queue = self._hub.send_queues.setdefault((self._rank, target), deque())
+            send_queue.append(_PacketBatch(packets_copy, op, op is not self._operation and target == targets[-1]))
+            if len(send_queue) == 1:
+                self._transfer(target, send_queue)
 
-    def _transfer(self, target: int, line: deque[_Batch]) -> None:
-        fabric, kernel, batch = self._fabric, self._fabric.kernel, line[0]
+    def _transfer(self, target: int, send_queue: deque[_PacketBatch]) -> None:
+        fabric, scheduler, batch = self._fabric, self._fabric.scheduler, send_queue[0]
         route = fabric.placement.route(self._rank, target)
 
-        def left(now: float) -> None:
-            if batch.last:
-                batch.op.done = kernel.now
+        def on_sent(now: float) -> None:
+            if batch.is_last:
+                batch.op.done = scheduler.now
             packets = batch.packets
             if fabric.loses_datagrams:
-                packets = packets[[fabric.keep(route.links) for _ in packets]]
-            kernel.at(kernel.now + route.latency, lambda: self._arrive(target, packets))
-            line.popleft()
-            if line:
-                self._transfer(target, line)
+                packets = packets[[fabric.sample_delivery(route.links) for _ in packets]]
+            scheduler.call_at(scheduler.now + route.latency, lambda: self._deliver(target, packets))
+            send_queue.popleft()
+            if send_queue:
+                self._transfer(target, send_queue)
 
-        kernel.network.start(kernel.now, float(batch.packets.nbytes), route.links, left)
+        scheduler.network.start(scheduler.now, float(batch.packets.nbytes), route.links, on_sent)
 
-    def _arrive(self, target: int, packets: Packets) -> None:
+    def _deliver(self, target: int, packets: Packets) -> None:
         if not len(packets):
             return
-        self._post.inboxes.setdefault(target, deque()).append(packets)
-        event = self._post.came.pop(target, None)
+        self._hub.inboxes.setdefault(target, deque()).append(packets)
+        event = self._hub.arrival_events.pop(target, None)
         if event is not None:
-            self._fabric.kernel.fire(event)
+            self._fabric.scheduler.fire(event)
 
-    def receive(self, deadline: float | None = None, enough: int = 1) -> list[Packets]:
-        fabric, inbox = self._fabric, self._post.inboxes[self._rank]
-        fabric.kernel.sync()
+    def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
+        fabric, inbox = self._fabric, self._hub.inboxes[self._rank]
+        fabric.scheduler.sync()
         while not inbox:
-            event = self._post.came.setdefault(self._rank, Event(f"packets of {self._name}"))
+            event = self._hub.arrival_events.setdefault(self._rank, SimEvent(f"packets of {self._name}"))
             key = self._operation.key if self._operation is not None else None
             if not fabric.wait(event, key, "datagrams", deadline) and not inbox:
                 return []
-        widths: dict[int, list[Packets]] = {}
+        batches_by_size: dict[int, list[Packets]] = {}
         for packets in inbox:
-            widths.setdefault(packets.shape[1], []).append(packets)
+            batches_by_size.setdefault(packets.shape[1], []).append(packets)
         inbox.clear()
-        return [np.concatenate(batches) if len(batches) > 1 else batches[0] for batches in widths.values()]
+        return [np.concatenate(batches) if len(batches) > 1 else batches[0] for batches in batches_by_size.values()]
 
     @contextmanager
     def operation(self, kind: str, size: int, ranks: Sequence[int]) -> Iterator[None]:
-        activity = self._fabric.kernel.sync()
+        thread = self._fabric.scheduler.sync()
         key = (self._name, "c", self._num_operations)
         self._num_operations += 1
-        op = Op(key, kind, 0, 0, activity.now, activity.name, tuple(ranks), size)
-        activity.state.rank.log.ops.append(op)
+        op = CommOp(key, kind, 0, 0, thread.now, thread.name, tuple(ranks), size)
+        thread.state.rank.log.ops.append(op)
         self._operation = op
         yield
         self._operation = None
-        op.done = activity.now
+        op.done = thread.now

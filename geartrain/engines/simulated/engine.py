@@ -11,42 +11,47 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import RankFailed, RunError
-from geartrain.common.seeding import stream_seed
-from geartrain.common.torch_compat import enter_default_group, enter_group
-from geartrain.common.usercode.exit_guard import exit_status, exits_raise
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import add_group_to_world, set_default_group
+from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
 from geartrain.engines.base import Engine
-from geartrain.engines.elastic import ElasticRun, Ended
+from geartrain.engines.elastic import ElasticRun, GenerationResult
+from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedBackgroundTask, SimulatedQueue
+from geartrain.engines.simulated.control_log import get_log_buffer
 from geartrain.engines.simulated.control_plane import SimulatedControlPlane
-from geartrain.engines.simulated.core.scheduler import Activity, current_activity
+from geartrain.engines.simulated.core.scheduler import SimThread, current_sim_thread
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
-from geartrain.engines.simulated.explain import Explainer
+from geartrain.engines.simulated.diagnostics import FailureExplainer
 from geartrain.engines.simulated.fabric import Fabric, RankState
-from geartrain.engines.simulated.hang_detector import Hangs
-from geartrain.engines.simulated.lanes import Changes, SimulatedLane, SimulatedQueue
-from geartrain.engines.simulated.ledger import page_of
-from geartrain.engines.simulated.planned_machines import end_without, lose, lost_machine, plan_machines
+from geartrain.engines.simulated.hang_detector import SimulatedHangDetector
+from geartrain.engines.simulated.node_faults import (
+    abort_on_node_loss,
+    kill_ranks,
+    node_lost_error,
+    schedule_node_changes,
+)
 from geartrain.engines.simulated.process_group import BACKEND, SimulatedGroup, make_group
-from geartrain.engines.simulated.ranks import Ranks, run_ranks, simulated_process
+from geartrain.engines.simulated.ranks import RankThreads, run_ranks, simulated_process
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.perf.capture.accounting import uncharged
-from geartrain.perf.cluster.fault_schedule import Change, Timetable
-from geartrain.perf.cluster.placement import Placement, ServicePlace
+from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange
+from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.compute.contention import contention
+from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.trace.log import RunRecord, Span, StepMark
-from geartrain.training.core.context import Context, Lane, Pending, Queue
-from geartrain.training.core.control_plane import CHANGE, PROGRESS
+from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
+from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, PROGRESS
 from geartrain.training.core.datagrams import Datagrams
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 
 class SimulatedEngine(Engine):
-    """Runs `main(ctx)` under the virtual clock.
+    """Engine that runs `main(ctx)` on every rank under a virtual clock.
 
     Args:
-        compute: prices operations; None makes compute free.
-        algorithms: collective kind -> algorithm, instead of the choice by size.
+        compute: Estimates operator times. With None, computation takes no time.
+        algorithms: Algorithm for each collective type, overriding the size-based choice.
     """
 
     name: ClassVar[str] = "simulated"
@@ -61,163 +66,178 @@ class SimulatedEngine(Engine):
         cluster: Cluster,
         *,
         workers: int,
-        services: Sequence[ServicePlace] = (),
+        services: Sequence[ServicePlacement] = (),
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
-        timetable = Timetable(cluster, Placement(cluster, workers, services).num_nodes, seed)
-        if isinstance(main, Training) and timetable.changes_membership and not meta:
+        fault_schedule = FaultSchedule(cluster, Placement(cluster, workers, services).num_nodes, seed)
+        if isinstance(main, Trainer) and fault_schedule.changes_membership and not meta:
 
-            def once(part: Training, place: Placement, since: float) -> Ended:
-                return self._generation(part, place, seed, since)
+            def run_generation(training: Trainer, placement: Placement, start_time: float) -> GenerationResult:
+                return self._run_generation(training, placement, seed, start_time)
 
-            return ElasticRun(main, cluster, workers, seed, once).run()
-        return self._run(main, Placement(cluster, workers, services), seed, meta, end_without)
+            return ElasticRun(main, cluster, workers, seed, run_generation).run()
+        return self._run(main, Placement(cluster, workers, services), seed, meta, abort_on_node_loss)
 
-    def _generation(self, main: Training, place: Placement, seed: int, since: float) -> Ended:
-        """Train until all is done, or machines go or come."""
-        lost: list[Change] = []
+    def _run_generation(self, main: Trainer, placement: Placement, seed: int, start_time: float) -> GenerationResult:
+        """Train until completion or until a node leaves or joins."""
+        lost: list[MembershipChange] = []
 
-        def plan(fabric: Fabric) -> None:
+        def schedule_faults(fabric: Fabric) -> None:
             fabric.elastic = True
-            plan_machines(fabric, since, partial(_take_part, fabric, main, lost))
+            schedule_node_changes(fabric, start_time, partial(_handle_membership_change, fabric, main, lost))
 
         try:
-            return Ended(self._run(main, place, seed, False, plan))
+            return GenerationResult(self._run(main, placement, seed, False, schedule_faults))
         except RunError as error:
             if not lost:
                 raise
             assert isinstance(error.record, RunRecord), "a simulated run keeps it"
-            return Ended(error.record, lost[0])
+            return GenerationResult(error.record, lost[0])
 
     def _run(
-        self, main: Callable[[Context], Any], place: Placement, seed: int, meta: bool, plan: Callable[[Fabric], None]
+        self,
+        main: Callable[[Context], Any],
+        placement: Placement,
+        seed: int,
+        meta: bool,
+        schedule_faults: Callable[[Fabric], None],
     ) -> RunRecord:
-        """Run on the machines of a placement; `plan` says what happens when one goes or comes."""
-        explain = Explainer()
-        fabric = explain.fabric = Fabric(place, self._algorithms, explain)
-        ranks = Ranks(fabric, seed, self._compute and contention(self._compute, fabric.placement))
+        """Run `main` on `placement`. `schedule_faults` sets up the handling of nodes that leave or join."""
+        explain = FailureExplainer()
+        fabric = explain.fabric = Fabric(placement, self._algorithms, explain)
+        ranks = RankThreads(fabric, seed, self._compute and with_contention(self._compute, fabric.placement))
         store = SimulatedStore(fabric)
-        fabric.kernel.worked = Hangs(fabric)
-        plan(fabric)
+        fabric.scheduler.cpu_time = SimulatedHangDetector(fabric)
+        schedule_faults(fabric)
 
         def body(rank: int) -> Callable[[], Any]:
             def run_main() -> Any:
-                _make_world(fabric, store, rank)
+                _init_default_group(fabric, store, rank)
                 ctx = SimulatedContext(ranks, rank, seed, meta)
                 try:
                     return main(ctx)
-                except SystemExit as leaving:
-                    raise ctx.left_early(leaving) from leaving
+                except SystemExit as system_exit:
+                    raise ctx.early_exit_error(system_exit) from system_exit
 
             return run_main
 
-        with simulated_process(), exits_raise(lambda: current_activity() is not None):
+        with simulated_process(), intercept_os_exit(lambda: current_sim_thread() is not None):
             for rank in range(fabric.placement.num_ranks):
                 ranks.start(rank, fabric.placement.role(rank), body(rank))
             return run_ranks(ranks)
 
 
-def _take_part(fabric: Fabric, main: Training, lost: list[Change], change: Change) -> None:
-    """A machine goes or comes while a task is trained, and ranks that are lost already stay so."""
-    place = fabric.placement
-    ranks = [rank for rank in range(place.num_ranks) if place.node(rank) == change.node and rank not in fabric.lost]
-    if change.how == "dies" and _survives(fabric, main, ranks):
-        lose(fabric, change, ranks, place.cluster.recovery.detect / place.cluster.event_time_scale)
-    elif change.how == "dies" and ranks:
+def _handle_membership_change(
+    fabric: Fabric, main: Trainer, lost: list[MembershipChange], change: MembershipChange
+) -> None:
+    """Handle a node that fails, leaves or joins during training. Ranks already lost stay lost."""
+    placement = fabric.placement
+    ranks = [
+        rank
+        for rank in range(placement.num_ranks)
+        if placement.node(rank) == change.node and rank not in fabric.lost_ranks
+    ]
+    if change.kind == "dies" and _can_survive_loss(fabric, main, ranks):
+        kill_ranks(fabric, change, ranks, placement.cluster.recovery.detect / placement.cluster.event_time_scale)
+    elif change.kind == "dies" and ranks:
         lost.append(change)
-        fabric.kernel.stop(lost_machine(place.cluster.node_name(change.node), change, ranks[0]))
-    elif bool(ranks) == (change.how == "leaves") and (ranks or main.strategy.on_resize != "refused"):
-        page_of(fabric, PROGRESS).add(fabric.kernel, [CHANGE])
+        fabric.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
+    elif bool(ranks) == (change.kind == "leaves") and (ranks or main.strategy.on_resize != "refused"):
+        get_log_buffer(fabric, PROGRESS).add(fabric.scheduler, [MEMBERSHIP_CHANGE])
 
 
-def _survives(fabric: Fabric, main: Training, ranks: Sequence[int]) -> bool:
-    """Whether the others train on when these ranks are lost: workers, and not the last ones."""
+def _can_survive_loss(fabric: Fabric, main: Trainer, ranks: Sequence[int]) -> bool:
+    """Return whether training survives losing `ranks`, which must be workers and not the last ones."""
     workers = fabric.placement.num_workers
-    return main.on_lost_worker == "survives" and bool(ranks) and max(ranks) < workers > len(fabric.lost) + len(ranks)
+    return (
+        main.on_lost_worker == "survives" and bool(ranks) and max(ranks) < workers > len(fabric.lost_ranks) + len(ranks)
+    )
 
 
-def _make_world(fabric: Fabric, store: SimulatedStore, rank: int) -> None:
-    """The default group: all workers."""
+def _init_default_group(fabric: Fabric, store: SimulatedStore, rank: int) -> None:
+    """Initialize the default process group, which contains all workers."""
     workers = tuple(range(fabric.placement.num_workers))
     if rank in workers:
-        enter_default_group(make_group(fabric, "workers", workers, rank), "workers", BACKEND, workers, store)
+        set_default_group(make_group(fabric, "workers", workers, rank), "workers", BACKEND, workers, store)
 
 
 class SimulatedContext(Context):
-    """A rank's world under the virtual clock. Made in the rank's own thread, whose default group is there already.
+    """`Context` of a simulated rank. Create it in the rank's thread, after the default group.
 
     Args:
-        ranks: of the run.
-        rank, seed, meta: see `Context`.
-        scope: before the names of its groups, so that they cannot meet those of a script.
+        ranks: The run's rank manager.
+        rank, seed, meta: See `Context`.
+        scope: Prefix for group names, which avoids collisions with a script's own groups.
     """
 
-    def __init__(self, ranks: Ranks, rank: int, seed: int, meta: bool, scope: str = "") -> None:
-        self._ranks, self._fabric, self._kernel = ranks, ranks.fabric, ranks.fabric.kernel
+    def __init__(self, ranks: RankThreads, rank: int, seed: int, meta: bool, scope: str = "") -> None:
+        self._ranks, self._fabric, self._scheduler = ranks, ranks.fabric, ranks.fabric.scheduler
         placement = self._fabric.placement
         self._state: RankState = self._fabric.ranks[rank]
         self.rank, self.world_size, self.num_workers = rank, placement.num_ranks, placement.num_workers
         self.role, self.seed, self.meta = placement.role(rank), seed, meta
         self.nodes = placement.nodes
         self.device = torch.device("meta" if meta else "cpu")
-        self.clock = _Clock(self)
-        self.trace = _Trace(self)
+        self.clock = _SimulatedClock(self)
+        self.trace = _SimulatedTrace(self)
         self._generators: dict[str, torch.Generator] = {}
-        self.control_plane = SimulatedControlPlane(self, self._fabric, self._state, self._generators, ranks.pacer(rank))
+        self.control_plane = SimulatedControlPlane(
+            self, self._fabric, self._state, self._generators, ranks.speed_sampler(rank)
+        )
         self._shared: dict[str, torch.Tensor] = {}
-        self._changes = Changes(self._fabric)
+        self._notifier = ReadyNotifier(self._fabric)
         self._num_groups = self._num_datagrams = self._num_memories = 0
         if rank < placement.num_workers:
             world = dist.group.WORLD
             assert world is not None, "it is there already"
             self.workers = world
         self._scope = scope
-        self.everyone = self._enter("everyone", tuple(range(self.world_size)))
+        self.everyone = self._register_group("everyone", tuple(range(self.world_size)))
         self._state.context = self
 
-    def left_early(self, leaving: SystemExit) -> RankFailed:
-        """What an exit of this rank's program is: an error, as on the real engine."""
-        during = "" if self._state.step is None else f" in step {self._state.step}"
+    def early_exit_error(self, system_exit: SystemExit) -> RankFailed:
+        """Return the error for a rank that exited instead of returning, as the real engine does."""
+        step_suffix = "" if self._state.step is None else f" in step {self._state.step}"
         return RankFailed(
-            f"rank {self.rank} ({self.role}) left early{during}, with {exit_status(leaving.code)}; "
+            f"rank {self.rank} ({self.role}) left early{step_suffix}, with {describe_exit_status(system_exit.code)}; "
             "a rank must return from its program"
         )
 
-    def _enter(self, name: str, ranks: tuple[int, ...]) -> SimulatedGroup:
+    def _register_group(self, name: str, ranks: tuple[int, ...]) -> SimulatedGroup:
         group = make_group(self._fabric, self._scope + name, ranks, ranks.index(self.rank))
-        enter_group(group, self._scope + name, BACKEND, ranks)
+        add_group_to_world(group, self._scope + name, BACKEND, ranks)
         return group
 
     def rng(self, purpose: str) -> torch.Generator:
         generator = self._generators.get(purpose)
         if generator is None:
             generator = self._generators[purpose] = torch.Generator()
-            generator.manual_seed(stream_seed(self.seed, self.rank, purpose))
+            generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
         return generator
 
     def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
         self._num_groups += 1
         name = f"group-{self._num_groups}"
-        return self._enter(name, tuple(ranks)) if self.rank in ranks else None
+        return self._register_group(name, tuple(ranks)) if self.rank in ranks else None
 
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> Lane:
-        now = self._kernel.sync().now
+    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+        now = self._scheduler.sync().now
 
-        def start(ended: Callable[[], None]) -> Activity:
+        def start(on_end: Callable[[], None]) -> SimThread:
             def body() -> None:
                 fn()
-                ended()
+                on_end()
 
             return self._ranks.spawn(self._state, name, body, daemon, now)
 
-        return SimulatedLane(self._changes, name, start)
+        return SimulatedBackgroundTask(self._notifier, name, start)
 
     def queue(self) -> Queue:
-        return SimulatedQueue(self._changes)
+        return SimulatedQueue(self._notifier)
 
-    def wait_any(self, pending: Sequence[Pending], deadline: float | None = None) -> int | None:
-        return self._changes.wait_any(pending, deadline)
+    def wait_any(self, pending: Sequence[Waitable], deadline: float | None = None) -> int | None:
+        return self._notifier.wait_any(pending, deadline)
 
     def recv_any(self, buffer: torch.Tensor, group: dist.ProcessGroup, tag: int = 0) -> int:
         work: Any = group.recv_anysource([buffer], tag)
@@ -233,53 +253,53 @@ class SimulatedContext(Context):
             self._shared[name] = like.detach().clone()
         return self._shared[name]
 
-    def machine_memory(self, like: torch.Tensor) -> torch.Tensor:
+    def node_shared_tensor(self, like: torch.Tensor) -> torch.Tensor:
         self._num_memories += 1
         key = (self._scope, self.nodes[self.rank], self._num_memories)
         with uncharged():
-            whole = self._fabric.memories.setdefault(key, torch.zeros_like(like))
-            # An object of its own for each rank: autograd counts the changes that are made through one.
-            own = torch.empty_like(like)
-            own.set_(whole.untyped_storage(), 0, whole.shape, whole.stride())
-            return own
+            shared_tensor = self._fabric.shared_tensors.setdefault(key, torch.zeros_like(like))
+            # Each rank needs its own tensor object, because autograd keeps a version counter per tensor.
+            alias = torch.empty_like(like)
+            alias.set_(shared_tensor.untyped_storage(), 0, shared_tensor.shape, shared_tensor.stride())
+            return alias
 
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
-        activity = self._kernel.me()
-        now = activity.now
+        thread = self._scheduler.current_thread()
+        now = thread.now
         steps = self._state.log.steps
         if phase == "begin":
             self._ranks.new_step(self.rank)
             self._state.step = step
             steps.append(StepMark(step, now, values=dict(values)))
         else:
-            activity.host = now
+            thread.host_time = now
             steps[-1].end = now
             steps[-1].values.update(values)
 
 
-class _Clock:
+class _SimulatedClock:
     def __init__(self, ctx: SimulatedContext) -> None:
         self._fabric = ctx._fabric
 
     def now(self) -> float:
-        return self._fabric.kernel.own_time()
+        return self._fabric.scheduler.local_time()
 
     def sleep(self, seconds: float) -> None:
         self._fabric.sleep(seconds)
 
 
-class _Trace:
+class _SimulatedTrace:
     def __init__(self, ctx: SimulatedContext) -> None:
-        self._kernel, self._log = ctx._kernel, ctx._state.log
+        self._scheduler, self._log = ctx._scheduler, ctx._state.log
 
     @contextmanager
     def span(self, name: str) -> Iterator[None]:
-        activity = self._kernel.me()
-        begin = activity.now
+        thread = self._scheduler.current_thread()
+        begin = thread.now
         try:
             yield
         finally:
-            self._log.spans.append(Span(begin, activity.now, name, activity.name))
+            self._log.spans.append(Span(begin, thread.now, name, thread.name))
 
     def count(self, name: str, value: float) -> None:
         self._log.counts[name] = self._log.counts.get(name, 0.0) + value

@@ -1,4 +1,4 @@
-"""`Fabric`: what all simulated ranks of a run share, and `RankState`: what each has for itself."""
+"""Simulation state: `Fabric` is shared by all ranks of a run, and `RankState` is per rank."""
 
 from __future__ import annotations
 
@@ -9,56 +9,56 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from geartrain.common.torch_compat import WorldTable
-from geartrain.engines.simulated.core.network import Network
-from geartrain.engines.simulated.core.scheduler import Activity, Event, Explain, Kernel
+from geartrain.engines.simulated.core.network import FluidNetwork
+from geartrain.engines.simulated.core.scheduler import ErrorFactory, Scheduler, SimEvent, SimThread
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.collectives import plan_collective
-from geartrain.perf.comm.on_topology import place_collective
-from geartrain.perf.trace.log import Blocked, OpKey, RankLog
+from geartrain.perf.comm.transfer_times import place_collective
+from geartrain.perf.trace.log import BlockedInterval, OpKey, RankLog
 
 if TYPE_CHECKING:
-    from geartrain.engines.simulated.datagrams import Post
-    from geartrain.engines.simulated.rendezvous import Channel
-    from geartrain.perf.cluster.fault_schedule import Timetable
+    from geartrain.engines.simulated.datagrams import DatagramHub
+    from geartrain.engines.simulated.rendezvous import SimulatedGroupState
+    from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """How a native collective loads the network.
+class CollectiveLoad:
+    """The network load of one native collective.
 
     Attributes:
-        algorithm: its name, e.g. "ring".
-        latency: seconds before the busiest link works without a pause: latency terms, and waits for earlier rounds.
-        busiest: bytes on the busiest link.
-        usage: link -> bytes on it; a flow of size `busiest` needs them as weights.
-        sent: payload bytes and messages that each group rank sends.
+        algorithm: Name of the algorithm, e.g. "ring".
+        latency: Seconds before the busiest link is continuously busy: latency terms plus waits for earlier rounds.
+        max_link_bytes: Bytes on the busiest link.
+        usage: Bytes on each link, used as the weights of a flow of size `max_link_bytes`.
+        sent: Payload bytes and message count sent by each group rank.
     """
 
     algorithm: str
     latency: float
-    busiest: float
+    max_link_bytes: float
     usage: dict[int, float]
     sent: tuple[tuple[int, int], ...]
 
 
 @dataclass(slots=True)
 class RankState:
-    """One rank's own part of the simulated world."""
+    """The simulation state of one rank."""
 
     rank: int
     log: RankLog
     table: WorldTable = field(default_factory=WorldTable)
     step: int | None = None
-    draw_pace: Callable[[], None] | None = None  # for a program that marks no steps, where its pace varies
-    context: Any = None  # what strategy code on this rank has of the world, once there is one
+    resample_speed: Callable[[], None] | None = None  # set if the speed varies; for programs that mark no steps
+    context: Any = None  # the rank's `Context`, once created
 
 
 @dataclass(slots=True)
-class ActivityState:
-    """What belongs to one activity: its rank's state and its own random states, swapped with the baton.
+class SimThreadState:
+    """State of one simulated thread: its rank's state and its RNG states, swapped on thread switches.
 
-    `groups` says up to which change of the rank's table its thread knows the rank's groups by name; below zero, it has
-    not begun.
+    `groups` is the version of the rank's process group table that this thread has registered by name. It is negative
+    until the thread starts.
     """
 
     rank: RankState
@@ -68,120 +68,124 @@ class ActivityState:
 
 
 class Fabric:
-    """The shared part of the simulated world.
+    """Simulation state shared by all ranks: the scheduler, the network and the process groups.
 
     Args:
-        placement: who runs where; its links are the network.
-        algorithms: collective kind -> algorithm, instead of the cluster's own or the choice by size.
-        explain: see `Kernel`.
+        placement: Assignment of ranks to devices. Its links form the network.
+        algorithms: Algorithm for each collective type, overriding the cluster's setting and the size-based choice.
+        explain: See `Scheduler`.
     """
 
-    def __init__(self, placement: Placement, algorithms: dict[str, str], explain: Explain) -> None:
+    def __init__(self, placement: Placement, algorithms: dict[str, str], explain: ErrorFactory) -> None:
         self.placement = placement
         self.algorithms = algorithms
-        self.network = Network([link.capacity for link in placement.links])
-        self.kernel = Kernel(self.network, explain)
-        self.channels: dict[tuple[str, tuple[int, ...]], Channel] = {}
-        self.posts: dict[str, Post] = {}
+        self.network = FluidNetwork([link.capacity for link in placement.links])
+        self.scheduler = Scheduler(self.network, explain)
+        self.channels: dict[tuple[str, tuple[int, ...]], SimulatedGroupState] = {}
+        self.datagram_hubs: dict[str, DatagramHub] = {}
         self.ranks: list[RankState] = []
         self.num_messages = 0
-        self.timetable: Timetable  # of planned events, once the seed is known
-        self.elastic = False  # whether workers may go and come while the run continues
-        self.lost: dict[int, str] = {}  # rank -> how, of those that the others go on without
-        self.known_at = 0.0  # when the others know of the last loss
+        self.fault_schedule: FaultSchedule  # set once the seed is known
+        self.elastic = False  # whether workers may leave and join during the run
+        self.lost_ranks: dict[int, str] = {}  # failed rank -> cause, if the other ranks continue
+        self.loss_detected_at = 0.0  # when the other ranks detect the latest failure
         self.loses_datagrams = False
-        self.keep: Callable[[Sequence[int]], bool] = lambda links: True  # whether a datagram over these links arrives
-        self.memories: dict[tuple[str, int, int], torch.Tensor] = {}  # (scope, node, which) -> what its workers share
-        self.pages: dict[str, Any] = {}  # what ranks tell each other beside the run, by the name of the ledger
-        self.findings: Callable[[], Sequence[str]] = tuple  # what was noticed about the program, though it went on
-        self.notes: list[str] = []  # what a reader of the results must know of how ranks ran
-        self._plans: dict[tuple[Any, ...], Plan] = {}
+        self.sample_delivery: Callable[[Sequence[int]], bool] = lambda links: True  # whether a datagram arrives
+        self.shared_tensors: dict[tuple[str, int, int], torch.Tensor] = {}  # by (scope, node, index)
+        self.control_logs: dict[str, Any] = {}  # out-of-band messages between ranks, by log name
+        self.findings: Callable[[], Sequence[str]] = tuple  # non-fatal warnings about the program
+        self.notes: list[str] = []  # caveats about the run, shown with its results
+        self._load_cache: dict[tuple[Any, ...], CollectiveLoad] = {}
 
-    def plan(self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int) -> Plan:
-        """The plan of a native collective among these ranks for `nbytes` bytes (before it is dealt out)."""
+    def collective_load(
+        self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int
+    ) -> CollectiveLoad:
+        """Return the network load of a native collective on `nbytes` bytes (the unsharded size)."""
         key = (kind, ranks, nbytes, element_size, root)
-        plan = self._plans.get(key)
-        if plan is None:
-            plan = self._plans[key] = self._make_plan(kind, ranks, nbytes, element_size, root)
-        return plan
+        load = self._load_cache.get(key)
+        if load is None:
+            load = self._load_cache[key] = self._compute_load(kind, ranks, nbytes, element_size, root)
+        return load
 
-    def _make_plan(self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int) -> Plan:
-        one = place_collective(
+    def _compute_load(
+        self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int
+    ) -> CollectiveLoad:
+        placed = place_collective(
             self.placement,
             kind,
             ranks,
             nbytes,
-            element=element_size,
+            element_size=element_size,
             root=root,
             algorithm=self.algorithms.get(kind),
         )
-        loads = {link: float(load) for link, load in one.loads.items()}
-        return Plan(one.algorithm, one.fixed, max(loads.values(), default=0.0), loads, one.sent)
+        loads = {link: float(load) for link, load in placed.loads.items()}
+        return CollectiveLoad(placed.algorithm, placed.fixed, max(loads.values(), default=0.0), loads, placed.sent)
 
-    def exchange_plan(self, ranks: tuple[int, ...], shares: Sequence[Sequence[int]]) -> Plan:
-        """The plan of an `all_to_all` in which rank i gives `shares[i][j]` bytes to rank j, not all alike."""
+    def uneven_all_to_all_load(self, ranks: tuple[int, ...], split_bytes: Sequence[Sequence[int]]) -> CollectiveLoad:
+        """Return the load of an uneven all-to-all in which rank i sends `split_bytes[i][j]` to rank j."""
         kind, placement = "all_to_all", self.placement
         algorithm = self.algorithms.get(kind) or placement.cluster.collectives.algorithm(kind)
-        even = plan_collective(kind, len(ranks), max(map(sum, shares)), algorithm=algorithm)
+        even = plan_collective(kind, len(ranks), max(map(sum, split_bytes)), algorithm=algorithm)
         loads: dict[int, float] = {}
         sent, alpha = [], 0.0
-        for i, row in enumerate(shares):
-            given = [(j, nbytes) for j, nbytes in enumerate(row) if nbytes and j != i]
-            sent.append((sum(nbytes for _, nbytes in given), len(given)))
-            for j, nbytes in given:
+        for i, row in enumerate(split_bytes):
+            sends = [(j, nbytes) for j, nbytes in enumerate(row) if nbytes and j != i]
+            sent.append((sum(nbytes for _, nbytes in sends), len(sends)))
+            for j, nbytes in sends:
                 route = placement.route(ranks[i], ranks[j])
                 alpha = max(alpha, route.delay)
                 for link in route.links:
                     loads[link] = loads.get(link, 0.0) + nbytes
-        busiest = max(loads.values(), default=0.0)
+        max_link_bytes = max(loads.values(), default=0.0)
         launch = placement.cluster.collectives.launch_overhead or 0.0
-        return Plan(even.algorithm, launch + even.latency_terms * alpha, busiest, loads, tuple(sent))
+        return CollectiveLoad(even.algorithm, launch + even.latency_terms * alpha, max_link_bytes, loads, tuple(sent))
 
     def link_bytes(self) -> dict[str, float]:
-        """Bytes that each link has carried so far, of those that have carried any."""
+        """Return the bytes carried so far by each link, omitting unused links."""
         links = zip(self.placement.links, self.network.link_bytes, strict=True)
         return {link.name: carried for link, carried in links if carried}
 
-    def state(self) -> ActivityState:
-        """The calling activity's state."""
-        state: ActivityState = self.kernel.me().state
+    def thread_state(self) -> SimThreadState:
+        """Return the state of the calling simulated thread."""
+        state: SimThreadState = self.scheduler.current_thread().state
         return state
 
-    def wait(self, event: Event, key: OpKey | None, what: str, deadline: float | None = None) -> bool:
-        """Stand still for an event and write it down. For a message the key is known only afterwards.
+    def wait(self, event: SimEvent, key: OpKey | None, reason: str, deadline: float | None = None) -> bool:
+        """Block on `event`, record the blocked time, and return whether the event fired.
 
-        Pass its `Op.key` late.
+        A point-to-point message's `CommOp.key` is known only after the wait, so it must be recorded afterwards.
         """
-        activity = self.kernel.me()
-        begin = activity.now
-        happened = self.kernel.wait(event, deadline)
-        self.note_blocked(activity, begin, key, what)
-        return happened
+        thread = self.scheduler.current_thread()
+        begin = thread.now
+        fired = self.scheduler.wait(event, deadline)
+        self.record_blocked(thread, begin, key, reason)
+        return fired
 
     def sleep(self, seconds: float) -> None:
-        """Stand still for `seconds`, on purpose."""
-        kernel = self.kernel
-        self.wait(Event("sleep"), None, "sleep", kernel.me().now + max(0.0, seconds))
+        """Sleep for `seconds` of virtual time."""
+        scheduler = self.scheduler
+        self.wait(SimEvent("sleep"), None, "sleep", scheduler.current_thread().now + max(0.0, seconds))
 
-    def note_blocked(self, activity: Activity, begin: float, key: OpKey | None, what: str) -> None:
-        if activity.now > begin:
-            rank: RankState = activity.state.rank
-            rank.log.blocked.append(Blocked(begin, activity.now, key, activity.name, what))
-            if rank.draw_pace is not None and rank.step is None:
-                rank.draw_pace()
+    def record_blocked(self, thread: SimThread, begin: float, key: OpKey | None, reason: str) -> None:
+        if thread.now > begin:
+            rank: RankState = thread.state.rank
+            rank.log.blocked.append(BlockedInterval(begin, thread.now, key, thread.name, reason))
+            if rank.resample_speed is not None and rank.step is None:
+                rank.resample_speed()
 
 
-def ranks_text(ranks: Sequence[int], most: int = 8) -> str:
-    """`rank 3`, `ranks 0-3, 7`."""
+def format_ranks(ranks: Sequence[int], max_ranges: int = 8) -> str:
+    """Format ranks compactly, e.g. `rank 3` or `ranks 0-3, 7`."""
     ordered = sorted(ranks)
     if not ordered:
         return "no rank"
-    runs: list[list[int]] = []
+    ranges: list[list[int]] = []
     for rank in ordered:
-        if runs and runs[-1][1] == rank - 1:
-            runs[-1][1] = rank
+        if ranges and ranges[-1][1] == rank - 1:
+            ranges[-1][1] = rank
         else:
-            runs.append([rank, rank])
-    parts = [str(a) if a == b else f"{a}-{b}" if b > a + 1 else f"{a}, {b}" for a, b in runs]
-    text = ", ".join(parts[:most]) + (", ..." if len(parts) > most else "")
+            ranges.append([rank, rank])
+    parts = [str(a) if a == b else f"{a}-{b}" if b > a + 1 else f"{a}, {b}" for a, b in ranges]
+    text = ", ".join(parts[:max_ranges]) + (", ..." if len(parts) > max_ranges else "")
     return f"{'rank' if len(ordered) == 1 else 'ranks'} {text}"

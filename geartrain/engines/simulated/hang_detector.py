@@ -1,4 +1,4 @@
-"""Ends a simulated run in which the rank whose turn it is has hung: virtual time stands still until it goes on."""
+"""Aborts a simulation whose running rank has hung, which would otherwise freeze virtual time."""
 
 from __future__ import annotations
 
@@ -6,63 +6,68 @@ import sys
 import time
 
 from geartrain.common.errors import RankFailed
-from geartrain.common.usercode.stack_frames import innermost
-from geartrain.engines.launch.watchdog.liveness import Activity, only_reads
-from geartrain.engines.simulated.core.scheduler import Activity as Running
+from geartrain.common.usercode.stack_frames import innermost_user_location
+from geartrain.engines.launch.watchdog.liveness import LivenessProbe, is_polling_value
+from geartrain.engines.simulated.core.scheduler import SimThread as Running
 from geartrain.engines.simulated.fabric import Fabric
 
-PATIENCE = 6.0
-"""Real seconds for which a rank may do nothing; chosen. It is noticed later than in real runs, as ranks share a process
-with whoever looks, and so gets less time."""
-COMPUTES = 2.0
-"""Real seconds of computing after which it may be a loop that waits for a value; chosen."""
+IDLE_TIMEOUT = 6.0
+"""Wall-clock seconds for which a rank may be idle (heuristic).
+
+This is shorter than in real runs, because ranks share a process with the detector and hangs are noticed later.
+"""
+BUSY_WAIT_THRESHOLD = 2.0
+"""Wall-clock seconds of computation after which a busy-wait loop is suspected (heuristic)."""
 
 
-class Hangs:
-    """Is asked once a second how far the work of a run has come.
+class SimulatedHangDetector:
+    """Progress check that the scheduler calls once per second to detect a hung rank.
 
     Args:
-        fabric: of the run, whose ranks are threads of this process.
+        fabric: State of a simulation whose ranks are threads of this process.
     """
 
     def __init__(self, fabric: Fabric) -> None:
         self._fabric = fabric
-        self._activity: Activity | None = None
-        self._calls, self._called, self._now = (-1, -1), 0.0, 0.0
+        self._probe: LivenessProbe | None = None
+        self._calls, self._last_call_time, self._now = (-1, -1), 0.0, 0.0
 
     def __call__(self) -> float:
-        """When the rank whose turn it is was last at work, in seconds of the monotonic clock."""
-        kernel = self._fabric.kernel
-        running = kernel.running
+        """Return when the running rank last made progress, in seconds on the monotonic clock."""
+        scheduler = self._fabric.scheduler
+        running = scheduler.running
         if running is None:
             return time.monotonic()
-        if self._activity is None or self._gets_on(running):
-            # A rank that gets on is left alone: looking at its variables keeps them alive for a moment, autograd then
-            # copies a gradient that it would have taken, and the copy would cost virtual time.
-            self._activity = Activity(running.thread)
-            return self._activity.since
-        self._activity.look()
-        idle = time.monotonic() - self._activity.since
-        if idle >= PATIENCE:
-            does = "been in a loop without progress" if self._activity.loops else "made no progress"
-            where = innermost(sys._current_frames().get(running.thread.ident or 0))
+        if self._probe is None or self._is_progressing(running):
+            # Do not inspect a rank that is making progress. Reading its variables briefly keeps them alive, so autograd
+            # would copy a gradient instead of stealing it, and the copy would cost virtual time.
+            self._probe = LivenessProbe(running.os_thread)
+            return self._probe.last_active
+        self._probe.check()
+        idle = time.monotonic() - self._probe.last_active
+        if idle >= IDLE_TIMEOUT:
+            symptom = "been in a loop without progress" if self._probe.spinning else "made no progress"
+            location = innermost_user_location(sys._current_frames().get(running.os_thread.ident or 0))
             role = self._fabric.placement.role(running.rank)
-            kernel.stop(
+            scheduler.stop(
                 RankFailed(
-                    f"rank {running.rank} ({role}) has {does} for {idle:.0f} s of real time, and the others wait for it"
-                    f"\n      {where}",
+                    f"rank {running.rank} ({role}) has {symptom} for {idle:.0f} s of real time, and the others wait for it"
+                    f"\n      {location}",
                     rank=running.rank,
                     step=running.state.rank.step,
                 )
             )
-        return self._activity.since
+        return self._probe.last_active
 
-    def _gets_on(self, running: Running) -> bool:
-        """Whether a rank has called into the simulated world or computed, if not just a value that it waits for."""
-        calls, now = (self._fabric.kernel.switches, running.calls), running.now
+    def _is_progressing(self, running: Running) -> bool:
+        """Return whether the rank called the simulator or computed, other than by busy-waiting."""
+        calls, now = (self._fabric.scheduler.switches, running.calls), running.now
         if calls != self._calls:
-            self._calls, self._called = calls, time.monotonic()
+            self._calls, self._last_call_time = calls, time.monotonic()
             self._now = now
             return True
-        computes, self._now = now != self._now, now
-        return computes and not (time.monotonic() - self._called > COMPUTES and only_reads(running.thread.ident or 0))
+        clock_advanced, self._now = now != self._now, now
+        return clock_advanced and not (
+            time.monotonic() - self._last_call_time > BUSY_WAIT_THRESHOLD
+            and is_polling_value(running.os_thread.ident or 0)
+        )

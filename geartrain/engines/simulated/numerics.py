@@ -1,8 +1,8 @@
-"""What a collective does to the tensors of its ranks, once all have entered it. No time here.
+"""Computes the results of a collective once all ranks have entered it. Timing is modeled elsewhere.
 
-Sums are taken in rank order, and an average divides the sum, so two ranks give gloo's result bit for bit; above two,
-gloo adds in the order of its algorithm and the results differ in the last bits. Data is written without counting a new
-version of the tensor, as a backend in C++ does, so autograd sees what it sees with gloo.
+Tensors are summed in rank order and an average divides the sum, so two ranks match gloo bitwise. With more ranks, gloo
+sums in the order of its algorithm and the last bits differ. As in a C++ backend, writes do not bump the tensor's
+version counter, so autograd behaves as it does with gloo.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.common.torch_compat import Call, without_dispatch
+from geartrain.common.torch_compat import CollectiveCall, without_dispatch
 
-_COMBINE: dict[str, Callable[[Tensor, Tensor], Any]] = {
+_REDUCE_FNS: dict[str, Callable[[Tensor, Tensor], Any]] = {
     "sum": lambda total, x: total.add_(x),
     "avg": lambda total, x: total.add_(x),
     "product": lambda total, x: total.mul_(x),
@@ -25,35 +25,35 @@ _COMBINE: dict[str, Callable[[Tensor, Tensor], Any]] = {
     "bor": lambda total, x: total.bitwise_or_(x),
     "bxor": lambda total, x: total.bitwise_xor_(x),
 }
-REDUCTIONS = frozenset(_COMBINE)
-"""Names of the reductions that can be performed: gloo's."""
+REDUCTIONS = frozenset(_REDUCE_FNS)
+"""Names of the supported reductions, which are the same as gloo's."""
 
 
-def perform(calls: Sequence[Call]) -> None:
-    """Move the numbers of one collective; `calls` are in group-rank order."""
-    find = _SOURCES.get(calls[0].kind)
-    if find is None or all(map(_without_numbers, calls)):
+def apply_collective(calls: Sequence[CollectiveCall]) -> None:
+    """Write the outputs of one collective. `calls` must be in group-rank order."""
+    compute_outputs = _OUTPUT_FNS.get(calls[0].kind)
+    if compute_outputs is None or all(map(_is_meta_call, calls)):
         return
     with torch.no_grad(), without_dispatch():
         for position in range(len(calls[0].items)):
-            for call, sources in zip(calls, find(calls, position), strict=True):
-                if call.take is not None:
-                    call.take(position, sources)
+            for call, sources in zip(calls, compute_outputs(calls, position), strict=True):
+                if call.deliver_outputs is not None:
+                    call.deliver_outputs(position, sources)
                 elif sources:
-                    for got, source in zip(call.items[position].gets, sources, strict=True):
-                        copy(got, source)
+                    for output, source in zip(call.items[position].outputs, sources, strict=True):
+                        copy_data(output, source)
 
 
-def _without_numbers(call: Call) -> bool:
-    """Whether a rank's tensors are shapes alone; those of a thousand ranks would take a million looks."""
-    return call.take is None and all(tensor.is_meta for item in call.items for tensor in item.gives[:1])
+def _is_meta_call(call: CollectiveCall) -> bool:
+    """Return whether a call uses meta tensors. Only first inputs are checked, to avoid quadratic cost."""
+    return call.deliver_outputs is None and all(tensor.is_meta for item in call.items for tensor in item.inputs[:1])
 
 
-def copy(target: Tensor, source: Tensor) -> None:
+def copy_data(target: Tensor, source: Tensor) -> None:
     """Write `source` into `target`, or into the beginning of it where it has more elements."""
     if target.is_meta or source.is_meta or source.numel() == 0:
         return
-    if target.is_sparse:  # whose `data` would be another tensor with numbers of its own
+    if target.is_sparse:  # `data` of a sparse tensor would not share its values
         target.copy_(source)
         return
     target, source = target.data, source.data
@@ -65,13 +65,13 @@ def copy(target: Tensor, source: Tensor) -> None:
         target.view(-1)[: source.numel()].copy_(source.reshape(-1))
 
 
-def reduced(tensors: Sequence[Tensor], name: str, *, in_place: bool = False) -> Tensor:
-    """The tensors combined in order by the reduction of this name: a new tensor, or the first one, written over."""
-    combine = _COMBINE[name]
+def reduce_tensors(tensors: Sequence[Tensor], name: str, *, in_place: bool = False) -> Tensor:
+    """Reduce `tensors` in order with the named reduction, into the first tensor if `in_place`."""
+    combine = _REDUCE_FNS[name]
     first = tensors[0]
     if first.is_meta:
         return first
-    in_place = in_place and not first.is_sparse  # whose numbers would lie elsewhere afterwards
+    in_place = in_place and not first.is_sparse  # a sparse result would get new storage
     total = first.data if in_place else first.data.clone()
     for tensor in tensors[1:]:
         combine(total, tensor.data)
@@ -80,54 +80,54 @@ def reduced(tensors: Sequence[Tensor], name: str, *, in_place: bool = False) -> 
     return first if in_place else total
 
 
-# Each of these says, for one item of a collective, what every rank gets into its `gets`; nothing for ranks that get
-# nothing.
+# Each function below returns every rank's output tensors for one item of a collective. Ranks without outputs get an
+# empty tuple.
 
 
-def _combined(calls: Sequence[Call], position: int, share: int = 0) -> Tensor:
-    tensors = [call.items[position].gives[share] for call in calls]
-    return reduced(tensors, calls[0].op, in_place=calls[0].take is not None)
+def _reduce_inputs(calls: Sequence[CollectiveCall], position: int, shard: int = 0) -> Tensor:
+    tensors = [call.items[position].inputs[shard] for call in calls]
+    return reduce_tensors(tensors, calls[0].op, in_place=calls[0].deliver_outputs is not None)
 
 
-def _only(calls: Sequence[Call], rank: int, sources: Sequence[Tensor]) -> list[Sequence[Tensor]]:
+def _to_single_rank(calls: Sequence[CollectiveCall], rank: int, sources: Sequence[Tensor]) -> list[Sequence[Tensor]]:
     return [sources if group_rank == rank else () for group_rank in range(len(calls))]
 
 
-def _all_reduce(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return [(_combined(calls, position),)] * len(calls)
+def _all_reduce(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return [(_reduce_inputs(calls, position),)] * len(calls)
 
 
-def _broadcast(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
+def _broadcast(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
     root = calls[0].root
-    given = calls[root].items[position].gives[0]
-    return [() if group_rank == root else (given,) for group_rank in range(len(calls))]
+    tensor = calls[root].items[position].inputs[0]
+    return [() if group_rank == root else (tensor,) for group_rank in range(len(calls))]
 
 
-def _reduce(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return _only(calls, calls[0].root, (_combined(calls, position),))
+def _reduce(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return _to_single_rank(calls, calls[0].root, (_reduce_inputs(calls, position),))
 
 
-def _all_gather(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return [[call.items[position].gives[0] for call in calls]] * len(calls)
+def _all_gather(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return [[call.items[position].inputs[0] for call in calls]] * len(calls)
 
 
-def _gather(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return _only(calls, calls[0].root, [call.items[position].gives[0] for call in calls])
+def _gather(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return _to_single_rank(calls, calls[0].root, [call.items[position].inputs[0] for call in calls])
 
 
-def _scatter(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return [(given,) for given in calls[calls[0].root].items[position].gives]
+def _scatter(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return [(tensor,) for tensor in calls[calls[0].root].items[position].inputs]
 
 
-def _reduce_scatter(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return [(_combined(calls, position, share),) for share in range(len(calls))]
+def _reduce_scatter(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return [(_reduce_inputs(calls, position, shard),) for shard in range(len(calls))]
 
 
-def _all_to_all(calls: Sequence[Call], position: int) -> list[Sequence[Tensor]]:
-    return [[call.items[position].gives[receiver] for call in calls] for receiver in range(len(calls))]
+def _all_to_all(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
+    return [[call.items[position].inputs[receiver] for call in calls] for receiver in range(len(calls))]
 
 
-_SOURCES: dict[str, Callable[[Sequence[Call], int], list[Sequence[Tensor]]]] = {
+_OUTPUT_FNS: dict[str, Callable[[Sequence[CollectiveCall], int], list[Sequence[Tensor]]]] = {
     "all_reduce": _all_reduce,
     "broadcast": _broadcast,
     "reduce": _reduce,

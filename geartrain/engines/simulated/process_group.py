@@ -1,7 +1,6 @@
-"""`SimulatedGroup`: the process group of ranks that are threads. Tensors are real, time is computed.
+"""A process group for ranks that are threads, with real tensors and simulated time.
 
-How operations meet and how long they take is in `geartrain.engines.simulated.rendezvous`; here they are posted, waited for and
-recorded.
+This module posts, awaits and logs operations. See `rendezvous` for how they are matched and timed.
 """
 
 from __future__ import annotations
@@ -15,60 +14,62 @@ from torch.futures import Future
 
 from geartrain.common.errors import CollectiveMismatch, RunError
 from geartrain.common.torch_compat import (
-    Alike,
-    Call,
-    Forward,
+    CollectiveCall,
+    ForwardCall,
     GroupRequest,
-    PythonGroup,
+    PythonProcessGroup,
+    RepeatedMetaChunks,
     at_end_of_backward,
     in_backward,
     reduce_op_name,
     register_backend,
 )
 from geartrain.engines.simulated import numerics
-from geartrain.engines.simulated.core.scheduler import Event, current_activity
-from geartrain.engines.simulated.fabric import ActivityState, Fabric
-from geartrain.engines.simulated.rendezvous import Channel, Message, Rendezvous, nbytes
-from geartrain.perf.trace.log import Op
+from geartrain.engines.simulated.core.scheduler import SimEvent, current_sim_thread
+from geartrain.engines.simulated.fabric import Fabric, SimThreadState
+from geartrain.engines.simulated.rendezvous import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
+from geartrain.perf.trace.log import CommOp
 
 BACKEND = "geartrain-simulated"
 
 
 class SimulatedWork(dist.Work):
-    """A collective or message under way, as one rank sees it."""
+    """A rank's handle to an in-flight collective or point-to-point operation."""
 
-    def __init__(self, fabric: Fabric, done: Event, op: Op, result: Sequence[Tensor], message: Message | None) -> None:
+    def __init__(
+        self, fabric: Fabric, done: SimEvent, op: CommOp, result: Sequence[Tensor], message: PendingMessage | None
+    ) -> None:
         super().__init__()
         self._fabric, self._done, self.op, self._result, self._message = fabric, done, op, result, message
         self._future: Any = None
 
-    def wait(self, timeout: Any = None, noted: bool = True) -> bool:
-        """Stand still, on the virtual clock, until the operation is done; `noted` writes it into the log."""
+    def wait(self, timeout: Any = None, log_blocked: bool = True) -> bool:
+        """Block in virtual time until the operation completes. Log the wait if `log_blocked`."""
         fabric = self._fabric
         if not self._done.done:
-            activity = fabric.kernel.me()
-            begin = activity.now
+            thread = fabric.scheduler.current_thread()
+            begin = thread.now
             deadline = None if not timeout else begin + timeout.total_seconds()
-            happened = fabric.kernel.wait(self._done, deadline)
-            if noted:
-                fabric.note_blocked(activity, begin, self.op.key, self.op.kind)
-            if not happened:
+            completed = fabric.scheduler.wait(self._done, deadline)
+            if log_blocked:
+                fabric.record_blocked(thread, begin, self.op.key, self.op.kind)
+            if not completed:
                 raise TimeoutError(f"timed out after {timeout} of virtual time: {self._done}")
         if self._done.error is not None:
             raise self._done.error
         return True
 
-    def missing(self) -> list[int]:
+    def missing_ranks(self) -> list[int]:
         """Global ranks that have not entered the collective."""
-        meeting = getattr(self._done.describe, "__self__", None)
-        return meeting.missing() if isinstance(meeting, Rendezvous) and not self._done.done else []
+        collective = getattr(self._done.describe, "__self__", None)
+        return collective.missing_ranks() if isinstance(collective, PendingCollective) and not self._done.done else []
 
     def is_completed(self) -> bool:
-        return self._fabric.kernel.poll(self._done)
+        return self._fabric.scheduler.poll(self._done)
 
     def is_success(self) -> bool:
         if not self._done.done:
-            self._fabric.kernel.look(f"looks at {self._done}")
+            self._fabric.scheduler.count_failed_poll(f"polling {self._done}")
         return self._done.done
 
     def exception(self) -> None:
@@ -81,17 +82,17 @@ class SimulatedWork(dist.Work):
         return list(self._result)
 
     @property
-    def ended(self) -> float:
-        """When the operation was done."""
+    def end_time(self) -> float:
+        """Virtual time at which the operation completed."""
         return self._done.time
 
     @property
     def source(self) -> int:
-        """Group rank that a receive got its message from; -1 for all else."""
+        """Group rank of the sender of a received message; -1 if there is no peer."""
         return -1 if self._message is None or self._message.peer is None else self._message.peer
 
     def source_rank(self) -> int:
-        """`source`, as PyTorch asks for it."""
+        """Return the group rank of the sender, as `dist.Work` requires."""
         return self.source
 
     _source_rank = source_rank
@@ -111,40 +112,42 @@ class SimulatedWork(dist.Work):
         self._future.set_result(self._result)
 
 
-class SimulatedGroup(PythonGroup):
-    """One rank's handle on a simulated group.
+class SimulatedGroup(PythonProcessGroup):
+    """One rank's handle to a simulated process group.
 
     Args:
-        channel: what the ranks of the group share.
-        group_rank: this rank's place in it.
+        group_state: State shared by all ranks of the group.
+        group_rank: This rank's index in the group.
 
     Attributes:
-        sequence: number of the next collective.
+        sequence: Sequence number of the next collective.
     """
 
-    def __init__(self, channel: Channel, group_rank: int) -> None:
-        super().__init__(group_rank, channel.size)
-        self.channel = channel
+    def __init__(self, group_state: SimulatedGroupState, group_rank: int) -> None:
+        super().__init__(group_rank, group_state.size)
+        self.group_state = group_state
         self.sequence = 0
 
-    def launch(self, call: Call, forward: Forward) -> SimulatedWork:
-        channel = self.channel
-        fabric = channel.fabric
+    def launch(self, call: CollectiveCall, forward: ForwardCall) -> SimulatedWork:
+        group_state = self.group_state
+        fabric = group_state.fabric
         if call.op is not None:
             call.op = reduce_op_name(call.op)
             if call.op not in numerics.REDUCTIONS:
                 raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not simulated, nor is it in gloo")
-        activity = (
-            fabric.kernel.me()
-        )  # its clock may be ahead: the meeting begins at the latest entry, whoever comes first
-        size = _size(call, channel.size)
+        thread = (
+            fabric.scheduler.current_thread()
+        )  # no sync needed: the collective starts at the latest entry time, in any arrival order
+        size = _collective_bytes(call, group_state.size)
         sequence, self.sequence = self.sequence, self.sequence + 1
-        op = Op((channel.name, "c", sequence), call.kind, 0, 0, activity.now, activity.name, channel.ranks, size)
-        activity.state.rank.log.ops.append(op)
-        meeting = channel.enter(self.group_rank, sequence, call, op)
-        op.nbytes, op.messages = meeting.plan.sent[self.group_rank]
-        gets = call.items[0].gets if len(call.items) == 1 else [t for item in call.items for t in item.gets]
-        return SimulatedWork(fabric, meeting.done, op, gets, None)
+        op = CommOp(
+            (group_state.name, "c", sequence), call.kind, 0, 0, thread.now, thread.name, group_state.ranks, size
+        )
+        thread.state.rank.log.ops.append(op)
+        collective = group_state.enter(self.group_rank, sequence, call, op)
+        op.nbytes, op.messages = collective.load.sent[self.group_rank]
+        outputs = call.items[0].outputs if len(call.items) == 1 else [t for item in call.items for t in item.outputs]
+        return SimulatedWork(fabric, collective.done, op, outputs, None)
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
         return self.post(tensor, True, destination, tag)
@@ -155,73 +158,70 @@ class SimulatedGroup(PythonGroup):
     def post(
         self,
         tensor: Tensor,
-        sends: bool,
+        is_send: bool,
         peer: int | None,
         tag: int,
-        take: Callable[[Tensor], None] | None = None,
+        on_receive: Callable[[Tensor], None] | None = None,
     ) -> SimulatedWork:
-        """Post one end of a message; `take` gets what arrives, where the buffer lies in another process."""
-        channel = self.channel
-        if peer is not None and not 0 <= peer < len(channel.ranks):
+        """Post a send or receive. `on_receive` gets the data if the buffer is in another process."""
+        group_state = self.group_state
+        if peer is not None and not 0 <= peer < len(group_state.ranks):
             raise RunError(
-                f"a message {'to' if sends else 'from'} rank {peer} of a group that has {len(channel.ranks)} rank(s)\n"
+                f"a message {'to' if is_send else 'from'} rank {peer} of a group that has {len(group_state.ranks)} rank(s)\n"
                 "  a strategy with servers needs them: engine.run(..., services=strategy.roles(workers).services)"
             )
-        fabric = channel.fabric
-        activity = fabric.kernel.sync()
-        me = channel.ranks[self.group_rank]
+        fabric = group_state.fabric
+        thread = fabric.scheduler.sync()
+        global_rank = group_state.ranks[self.group_rank]
         size = tensor.numel() * tensor.element_size()
-        sent = (size, 1) if sends and (peer is None or peer != self.group_rank) else (0, 0)
-        kind = "send" if sends else "recv"
-        key = (channel.name, "unmatched", me, len(activity.state.rank.log.ops))
-        op = Op(key, kind, *sent, activity.now, activity.name, (me,), size)
-        activity.state.rank.log.ops.append(op)
-        message = Message(channel, tensor, sends, self.group_rank, peer, tag, op, take)
-        channel.post(message)
+        sent = (size, 1) if is_send and (peer is None or peer != self.group_rank) else (0, 0)
+        kind = "send" if is_send else "recv"
+        key = (group_state.name, "unmatched", global_rank, len(thread.state.rank.log.ops))
+        op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
+        thread.state.rank.log.ops.append(op)
+        message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
+        group_state.post(message)
         return SimulatedWork(fabric, message.done, op, [tensor], message)
 
 
-def _size(call: Call, group_size: int) -> int:
-    """Bytes of a collective as its closed form counts them.
-
-    The whole tensor before it is dealt out or after it is gathered.
-    """
+def _collective_bytes(call: CollectiveCall, group_size: int) -> int:
+    """Return a collective's size as the analytical model counts it: bytes of the unsharded tensor."""
     total = 0
     for item in call.items:
         match call.kind:
             case "all_gather" | "gather":
-                total += group_size * nbytes(item.gives[0])
+                total += group_size * nbytes(item.inputs[0])
             case "scatter":
-                total += group_size * nbytes(item.gets[0])
+                total += group_size * nbytes(item.outputs[0])
             case "reduce_scatter" | "all_to_all":
-                total += _all_nbytes(item.gives)
+                total += _total_bytes(item.inputs)
             case _:
-                total += nbytes(item.gives[0])
+                total += nbytes(item.inputs[0])
     return total
 
 
-def _all_nbytes(tensors: Sequence[Tensor]) -> int:
-    """Bytes of all together."""
-    if isinstance(tensors, Alike):
+def _total_bytes(tensors: Sequence[Tensor]) -> int:
+    """Return the total size of `tensors` in bytes."""
+    if isinstance(tensors, RepeatedMetaChunks):
         return len(tensors) * nbytes(tensors[0])
     return sum(map(nbytes, tensors))
 
 
-def create(request: GroupRequest) -> SimulatedGroup:
-    """Make the calling rank's handle on a group; the ranks that ask for the same name and ranks share a channel."""
-    activity = current_activity()
-    if activity is None:
+def create_group(request: GroupRequest) -> SimulatedGroup:
+    """Create the calling rank's process group. Requests with equal name and ranks share one group."""
+    thread = current_sim_thread()
+    if thread is None:
         raise RuntimeError(f"the {BACKEND} backend exists only inside a simulated run")
-    state: ActivityState = activity.state
+    state: SimThreadState = thread.state
     return make_group(state.fabric, request.name, request.ranks, request.group_rank)
 
 
 def make_group(fabric: Fabric, name: str, ranks: tuple[int, ...], group_rank: int) -> SimulatedGroup:
-    """One rank's handle on the group of this name and these global ranks."""
-    channel = fabric.channels.get((name, ranks))
-    if channel is None:
-        channel = fabric.channels[name, ranks] = Channel(fabric, name, ranks)
-    return SimulatedGroup(channel, group_rank)
+    """Return one rank's handle to the group with this name and these global ranks."""
+    group_state = fabric.channels.get((name, ranks))
+    if group_state is None:
+        group_state = fabric.channels[name, ranks] = SimulatedGroupState(fabric, name, ranks)
+    return SimulatedGroup(group_state, group_rank)
 
 
-register_backend(BACKEND, create)
+register_backend(BACKEND, create_group)

@@ -1,4 +1,4 @@
-"""Ranks and lanes as threads: what is set up in each, and what is swapped when the baton passes."""
+"""Runs ranks and background tasks as threads, swapping process-wide state on each switch."""
 
 from __future__ import annotations
 
@@ -11,44 +11,50 @@ from typing import Any, Protocol
 import torch
 
 from geartrain.common.errors import RunError
-from geartrain.common.seeding import stream_seed
-from geartrain.common.torch_compat import adopt_world, leave_world, register_groups, worlds_per_thread
-from geartrain.engines.simulated.compute import ChargeMode, Pacer, Prices
-from geartrain.engines.simulated.core.link_faults import PlannedLinks
-from geartrain.engines.simulated.core.scheduler import Activity
-from geartrain.engines.simulated.fabric import ActivityState, Fabric, RankState
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import clear_thread_world, register_groups, set_thread_world, worlds_per_thread
+from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
+from geartrain.engines.simulated.core.link_faults import SimulatedLinkFaults
+from geartrain.engines.simulated.core.scheduler import SimThread
+from geartrain.engines.simulated.fabric import Fabric, RankState, SimThreadState
 from geartrain.engines.simulated.rendezvous import PeerLost
 from geartrain.perf.capture import accounting
-from geartrain.perf.capture.op_cost import OpCosts
-from geartrain.perf.cluster.fault_schedule import incidents
+from geartrain.perf.capture.op_cost import OpCostCache
+from geartrain.perf.cluster.fault_schedule import list_incidents
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.compute.hosts import host_share
+from geartrain.perf.compute.offload import host_share
 from geartrain.perf.trace.log import RankLog, RunRecord
 
-YOUNG_OBJECTS = 20_000
-"""New objects after which the garbage collector looks for cycles among them. All ranks' objects are in one process, so
-Python's 700 is passed by each in every step, and takes a third of the time of 128 ranks (measured)."""
+GC_THRESHOLD = 20_000
+"""Generation-0 threshold of the garbage collector during a simulation.
+
+All ranks share one process, and each exceeds Python's default of 700 in every step. With 128 ranks, collection then
+takes a third of the run time (measured).
+"""
 
 
-class Swapped(Protocol):
-    """Process-wide state that each activity sees as its own.
+class SwappableState(Protocol):
+    """Process-wide state of which each simulated thread has its own copy.
 
-    Saved when it loses the baton, set when it gets it back.
+    It is saved when the thread is suspended and restored when it resumes.
     """
 
     def save(self) -> Any: ...
 
     def restore(self, state: Any) -> None: ...
 
-    def fresh(self, rank: int, lane: str) -> Any: ...
+    def initial_state(self, rank: int, task_name: str) -> Any: ...
 
 
-class TorchRandom:
-    """Torch's default generator. A rank's starts as in a new process, a lane's from its own stream."""
+class TorchRngState:
+    """Per-thread state of PyTorch's default generator.
+
+    A rank starts with the state of a new process. A background task is seeded from its own stream.
+    """
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
-        self._new_process = torch.Generator().get_state()
+        self._default_state = torch.Generator().get_state()
 
     def save(self) -> Any:
         return torch.get_rng_state()
@@ -56,136 +62,140 @@ class TorchRandom:
     def restore(self, state: Any) -> None:
         torch.set_rng_state(state)
 
-    def fresh(self, rank: int, lane: str) -> Any:
-        if not lane:
-            return self._new_process
-        return torch.Generator().manual_seed(stream_seed(self._seed, rank, f"lane {lane}")).get_state()
+    def initial_state(self, rank: int, task_name: str) -> Any:
+        if not task_name:
+            return self._default_state
+        return torch.Generator().manual_seed(derive_seed(self._seed, rank, f"lane {task_name}")).get_state()
 
 
-class Ranks:
-    """Starts ranks and lanes on a fabric.
+class RankThreads:
+    """Starts the threads of simulated ranks and their background tasks.
 
     Args:
-        fabric: the shared world.
-        seed: of the run.
-        compute: prices operations; None charges nothing.
-        swapped: what is kept per activity besides torch's random state.
+        fabric: Shared simulation state.
+        seed: Seed of the run.
+        compute: Estimates operator times. With None, computation takes no time.
+        swappables: Per-thread state in addition to PyTorch's RNG state.
     """
 
     def __init__(
-        self, fabric: Fabric, seed: int, compute: ComputeModel | None, swapped: Sequence[Swapped] = ()
+        self, fabric: Fabric, seed: int, compute: ComputeModel | None, swappables: Sequence[SwappableState] = ()
     ) -> None:
         self.fabric, self.seed = fabric, seed
         self._compute = compute
-        self._swapped: list[Swapped] = [TorchRandom(seed), *swapped]
-        self._costs = OpCosts()
-        self._prices: dict[Any, Prices] = {}
-        self._pacers: dict[int, Pacer] = {}
-        self._running: Activity | None = None
-        PlannedLinks(fabric, seed)
-        fabric.kernel.listener = self
+        self._swappables: list[SwappableState] = [TorchRngState(seed), *swappables]
+        self._costs = OpCostCache()
+        self._op_times: dict[Any, OpTimeCache] = {}
+        self._speed_samplers: dict[int, SpeedSampler] = {}
+        self._running: SimThread | None = None
+        SimulatedLinkFaults(fabric, seed)
+        fabric.scheduler.listener = self
 
     def start(self, rank: int, role: str, body: Callable[[], Any]) -> RankState:
-        """A new rank; its program runs once the kernel does."""
+        """Add a rank whose `body` runs once the scheduler starts."""
         state = RankState(rank, RankLog(rank, role))
         self.fabric.ranks.append(state)
         placement = self.fabric.placement
-        slowdowns = self.fabric.timetable.slowdowns(placement.node(rank))
-        pacer = self._pacers[rank] = Pacer(placement.pace(rank), stream_seed(self.seed, rank, "pace"), slowdowns)
-        # A server begins its steps when something comes, and is saved before that, too.
-        state.draw_pace = pacer.draw if pacer.varies and role == "worker" else None
-        self._add(state, "", body, daemon=False, now=0.0)
+        slowdowns = self.fabric.fault_schedule.slowdowns(placement.node(rank))
+        sampler = self._speed_samplers[rank] = SpeedSampler(
+            placement.device_speed(rank), derive_seed(self.seed, rank, "pace"), slowdowns
+        )
+        # A server starts a step only when a request arrives, and may be checkpointed before that.
+        state.resample_speed = sampler.resample if sampler.varies and role == "worker" else None
+        self._add_thread(state, "", body, daemon=False, now=0.0)
         return state
 
-    def spawn(self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float) -> Activity:
-        """A new lane of a rank. It inherits the creator's grad mode and default dtype."""
-        grad = torch.is_grad_enabled()
+    def spawn(self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float) -> SimThread:
+        """Start a background task of a rank. It inherits the caller's grad mode and default dtype."""
+        grad_enabled = torch.is_grad_enabled()
 
         def inherit() -> Any:
-            with torch.set_grad_enabled(grad):
+            with torch.set_grad_enabled(grad_enabled):
                 try:
                     return body()
                 except PeerLost:
                     if not daemon:
                         raise
-                    return None  # it worked with the lost rank
+                    return None  # its peer has failed
 
-        return self._add(rank, name, inherit, daemon, now)
+        return self._add_thread(rank, name, inherit, daemon, now)
 
-    def _add(self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float) -> Activity:
-        activity = self.fabric.kernel.add(rank.rank, name, lambda: self._inside(activity, body), daemon=daemon, now=now)
-        activity.state = ActivityState(rank, self.fabric, [s.fresh(rank.rank, name) for s in self._swapped])
-        return activity
+    def _add_thread(self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float) -> SimThread:
+        thread = self.fabric.scheduler.add_thread(
+            rank.rank, name, lambda: self._run_thread(thread, body), daemon=daemon, now=now
+        )
+        thread.state = SimThreadState(rank, self.fabric, [s.initial_state(rank.rank, name) for s in self._swappables])
+        return thread
 
-    def _inside(self, activity: Activity, body: Callable[[], Any]) -> Any:
-        """What every thread of a rank is wrapped in: its group table, single-threaded backward, its charges."""
-        table = activity.state.rank.table
-        adopt_world(table)
-        activity.state.groups = table.pg_names.changes
+    def _run_thread(self, thread: SimThread, body: Callable[[], Any]) -> Any:
+        """Run `body` with the rank's process groups, single-threaded backward and operator timing."""
+        table = thread.state.rank.table
+        set_thread_world(table)
+        thread.state.groups = table.pg_names.changes
         torch.autograd.set_multithreading_enabled(False)
         with ExitStack() as stack:
-            mode = self._mode(activity)
+            mode = self._make_timing_mode(thread)
             if mode is not None:
                 stack.enter_context(mode)
-                accounting.listen(mode, mode.repeats)
+                accounting.set_account(mode, mode.repeats)
             try:
                 return body()
             finally:
-                accounting.listen(None)
-                activity.state.groups = -1  # from here on this thread only hands the baton on
-                leave_world()
+                accounting.set_account(None)
+                thread.state.groups = -1  # from here on, this thread only yields to the next one
+                clear_thread_world()
 
-    def _mode(self, activity: Activity) -> ChargeMode | None:
-        placement, rank = self.fabric.placement, activity.rank
+    def _make_timing_mode(self, thread: SimThread) -> OpTimingMode | None:
+        placement, rank = self.fabric.placement, thread.rank
         if self._compute is None or placement.node(rank) < 0:
             return None
-        kind = placement.device(rank), host_share(placement, rank)
-        prices = self._prices.get(kind)
-        if prices is None:
-            prices = self._prices[kind] = Prices(self._compute, *kind)
-        return ChargeMode(self.fabric.kernel, activity, self._costs, prices, self._pacers[rank])
+        device_key = placement.device(rank), host_share(placement, rank)
+        op_times = self._op_times.get(device_key)
+        if op_times is None:
+            op_times = self._op_times[device_key] = OpTimeCache(self._compute, *device_key)
+        return OpTimingMode(self.fabric.scheduler, thread, self._costs, op_times, self._speed_samplers[rank])
 
-    def pacer(self, rank: int) -> Pacer:
-        """What says how fast a rank computes now."""
-        return self._pacers[rank]
+    def speed_sampler(self, rank: int) -> SpeedSampler:
+        """Return the compute speed sampler of `rank`."""
+        return self._speed_samplers[rank]
 
     def new_step(self, rank: int) -> None:
-        """A step of this rank begins: its jitter is drawn anew."""
-        self._pacers[rank].draw()
+        """Resample a rank's compute jitter at the start of a step."""
+        self._speed_samplers[rank].resample()
 
-    def switched(self, activity: Activity) -> None:
-        before = self._running
-        if before is activity:
+    def on_switch(self, thread: SimThread) -> None:
+        previous = self._running
+        if previous is thread:
             return
-        if before is not None:
-            ended = before.ended.done
-            before.state.random = None if ended else [s.save() for s in self._swapped]
-        for swapped, state in zip(self._swapped, activity.state.random, strict=True):
-            swapped.restore(state)
-        self._running = activity
-        state = activity.state
+        if previous is not None:
+            ended = previous.ended.done
+            previous.state.random = None if ended else [s.save() for s in self._swappables]
+        for swappable, state in zip(self._swappables, thread.state.random, strict=True):
+            swappable.restore(state)
+        self._running = thread
+        state = thread.state
         if 0 <= state.groups != state.rank.table.pg_names.changes:
             state.groups = register_groups(state.rank.table)
 
     def run(self) -> None:
-        """Run all ranks to their ends; this thread's own state is as before afterwards."""
-        saved = [s.save() for s in self._swapped]
+        """Run all ranks to completion, then restore the calling thread's state."""
+        saved = [s.save() for s in self._swappables]
         try:
-            self.fabric.kernel.run()
+            self.fabric.scheduler.run()
         finally:
-            for swapped, state in zip(self._swapped, saved, strict=True):
-                swapped.restore(state)
+            for swappable, state in zip(self._swappables, saved, strict=True):
+                swappable.restore(state)
 
 
 @contextmanager
 def simulated_process() -> Iterator[None]:
-    """What must hold in the process while simulated ranks run.
+    """Configure the process for simulated ranks.
 
-    A table of groups per thread, one thread per operation, and a garbage collector that looks less often.
+    This enables per-thread process group tables, single-threaded operators and less frequent garbage collection.
     """
     num_threads, thresholds = torch.get_num_threads(), gc.get_threshold()
     torch.set_num_threads(1)
-    gc.set_threshold(max(thresholds[0], YOUNG_OBJECTS) if thresholds[0] else 0, *thresholds[1:])
+    gc.set_threshold(max(thresholds[0], GC_THRESHOLD) if thresholds[0] else 0, *thresholds[1:])
     try:
         with worlds_per_thread():
             yield
@@ -194,39 +204,39 @@ def simulated_process() -> Iterator[None]:
         gc.set_threshold(*thresholds)
 
 
-def run_ranks(ranks: Ranks) -> RunRecord:
-    """Run started ranks and collect what they wrote down."""
-    return collect(ranks.fabric, ranks.run)
+def run_ranks(ranks: RankThreads) -> RunRecord:
+    """Run the started ranks and return their logs and results."""
+    return run_and_collect(ranks.fabric, ranks.run)
 
 
-def collect(fabric: Fabric, run: Callable[[], None]) -> RunRecord:
-    """Run and collect what the ranks wrote down. Ctrl-C ends the run; the record says so."""
-    began = time.perf_counter()
+def run_and_collect(fabric: Fabric, run: Callable[[], None]) -> RunRecord:
+    """Call `run` and collect the ranks' logs. On Ctrl-C, return a record marked as interrupted."""
+    start_time = time.perf_counter()
     interrupted = None
     try:
         run()
     except KeyboardInterrupt:
         interrupted = "interrupted from the keyboard"
     except RunError as error:
-        error.record = _record(fabric, time.perf_counter() - began, type(error).__name__)
+        error.record = _build_record(fabric, time.perf_counter() - start_time, type(error).__name__)
         raise
-    return _record(fabric, time.perf_counter() - began, interrupted)
+    return _build_record(fabric, time.perf_counter() - start_time, interrupted)
 
 
-def _record(fabric: Fabric, wall: float, interrupted: str | None) -> RunRecord:
-    mains = {a.rank: a for a in fabric.kernel.activities if not a.name}
-    for rank, main in mains.items():
+def _build_record(fabric: Fabric, wall: float, interrupted: str | None) -> RunRecord:
+    main_threads = {thread.rank: thread for thread in fabric.scheduler.threads if not thread.name}
+    for rank, main in main_threads.items():
         fabric.ranks[rank].log.end = main.now
     return RunRecord(
         engine="simulated",
         logs=[state.log for state in fabric.ranks],
-        results=[mains[state.rank].result if state.rank in mains else None for state in fabric.ranks],
+        results=[main_threads[state.rank].result if state.rank in main_threads else None for state in fabric.ranks],
         wall=wall,
         virtual=True,
         interrupted=interrupted,
         link_bytes=fabric.link_bytes(),
         findings=list(fabric.findings()),
-        lost=dict(fabric.lost),
-        incidents=incidents(fabric.timetable, fabric.placement, max(state.log.end for state in fabric.ranks)),
+        lost=dict(fabric.lost_ranks),
+        incidents=list_incidents(fabric.fault_schedule, fabric.placement, max(state.log.end for state in fabric.ranks)),
         notes=list(fabric.notes),
     )

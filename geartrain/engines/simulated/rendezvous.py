@@ -1,10 +1,9 @@
-"""How ranks meet: collectives that begin when the last rank has entered, messages that begin when both ends are posted.
+"""Matches and times simulated collectives and point-to-point messages.
 
-A collective begins when its last rank has entered it and the collectives of its group that were complete before it have
-ended; it is one fluid activity over all links of its algorithm, after the algorithm's latency terms. A message begins
-when both its send and its receive are posted (gloo's sends wait for the receiver too) and the messages of that pair
-that were matched before it have left; the sender is done when the last byte has left, the receiver one latency later.
-The numbers move at the moment the operation ends.
+A collective starts once its last rank has entered and the group's earlier collectives have ended. After the algorithm's
+latency terms, it runs as one flow over all links of the algorithm. A message starts once both its send and its receive
+are posted (gloo's sends also wait for the receiver) and the pair's earlier messages have been sent. The sender
+completes when the last byte is sent, and the receiver one latency later. Data is copied when the operation ends.
 """
 
 from __future__ import annotations
@@ -17,74 +16,76 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import CollectiveMismatch
-from geartrain.common.torch_compat import Alike, Call, without_dispatch
+from geartrain.common.torch_compat import CollectiveCall, RepeatedMetaChunks, without_dispatch
 from geartrain.common.units import format_size
 from geartrain.engines.simulated import numerics
-from geartrain.engines.simulated.core.scheduler import Event
-from geartrain.engines.simulated.fabric import Fabric, Plan, ranks_text
-from geartrain.perf.trace.log import Op
+from geartrain.engines.simulated.core.scheduler import SimEvent
+from geartrain.engines.simulated.fabric import CollectiveLoad, Fabric, format_ranks
+from geartrain.perf.trace.log import CommOp
 
-_NOTHING = torch.empty(0, device="meta")
-_ROOTED = frozenset({"broadcast", "reduce", "gather", "scatter"})
+_EMPTY_TENSOR = torch.empty(0, device="meta")
+_ROOTED_COLLECTIVES = frozenset({"broadcast", "reduce", "gather", "scatter"})
 
 
-def signature(call: Call) -> tuple[Any, ...]:
-    """What all ranks must give alike: kind, reduction, root, and per item elements and type.
+def call_signature(call: CollectiveCall) -> tuple[Any, ...]:
+    """Return the fields that must match on all ranks: type, reduction, root, sizes and dtypes.
 
-    `call.op` is the reduction's name here (`SimulatedGroup.launch` sees to it).
+    `call.op` must be the name of the reduction, which `SimulatedGroup.launch` ensures.
     """
     kind = call.kind
-    root = call.root if kind in _ROOTED else None
+    root = call.root if kind in _ROOTED_COLLECTIVES else None
     items: tuple[Any, ...]
     if kind == "all_to_all":
-        items = tuple([item.gives[0].dtype if item.gives else None for item in call.items])
+        items = tuple([item.inputs[0].dtype if item.inputs else None for item in call.items])
     elif kind == "scatter":
-        items = tuple([(item.gets[0].numel(), item.gets[0].dtype) for item in call.items])
-    elif kind == "all_gather":  # whose shares may differ, but not what ranks think of them
-        items = tuple([(_common(item.gets), item.gives[0].dtype) for item in call.items])
+        items = tuple([(item.outputs[0].numel(), item.outputs[0].dtype) for item in call.items])
+    elif kind == "all_gather":  # input sizes may differ, but ranks must agree on the output sizes
+        items = tuple([(_shard_numels(item.outputs), item.inputs[0].dtype) for item in call.items])
     else:
-        items = tuple([(item.gives[0].numel(), item.gives[0].dtype) for item in call.items])
+        items = tuple([(item.inputs[0].numel(), item.inputs[0].dtype) for item in call.items])
     return (kind, call.op, root, items)
 
 
-def _common(tensors: Sequence[Tensor]) -> int | tuple[int, ...]:
-    """Elements of each, or of all where they are alike."""
-    if isinstance(tensors, Alike):
+def _shard_numels(tensors: Sequence[Tensor]) -> int | tuple[int, ...]:
+    """Return the number of elements of each tensor, or a single integer if all are equal."""
+    if isinstance(tensors, RepeatedMetaChunks):
         return tensors[0].numel()
     sizes = [tensor.numel() for tensor in tensors]
     return sizes[0] if len(set(sizes)) == 1 else tuple(sizes)
 
 
 def nbytes(tensor: Tensor) -> int:
-    """Bytes of its numbers; of a sparse one, of its indices and values."""
+    """Return a tensor's size in bytes. For a sparse tensor, count its indices and values."""
     if tensor.is_sparse:
         return int(tensor._indices().nbytes + tensor._values().nbytes)
     return tensor.numel() * tensor.element_size()
 
 
-def signature_text(given: tuple[Any, ...]) -> str:
-    """A signature in words, e.g. `all_reduce op=sum [4 x float32]`."""
-    kind, op, root, items = given
+def format_signature(call_sig: tuple[Any, ...]) -> str:
+    """Format a call signature, e.g. `all_reduce op=sum [4 x float32]`."""
+    kind, op, root, items = call_sig
     words = [kind]
     if op is not None:
         words.append(f"op={op}")
     if root is not None:
         words.append(f"root={root}")
-    shown = [f"{i[0]} x {_dtype(i[1])}" if isinstance(i, tuple) else _dtype(i) for i in items[:4]]
-    if shown:
-        words.append("[" + ", ".join(shown) + (", ..." if len(items) > 4 else "") + "]")
+    item_texts = [f"{i[0]} x {_dtype_name(i[1])}" if isinstance(i, tuple) else _dtype_name(i) for i in items[:4]]
+    if item_texts:
+        words.append("[" + ", ".join(item_texts) + (", ..." if len(items) > 4 else "") + "]")
     return " ".join(words)
 
 
-def difference(given: tuple[Any, ...], expected: tuple[Any, ...]) -> str:
-    """How a call of a collective differs from the one that it must match."""
-    _, op, root, items = given
+def describe_mismatch(call_sig: tuple[Any, ...], expected: tuple[Any, ...]) -> str:
+    """Describe how two signatures differ in reduction, root or dtype. Return "" if they do not."""
+    _, op, root, items = call_sig
     _, other_op, other_root, others = expected
     if op != other_op:
         return f"uses a different reduction ({op}, not {other_op})"
     if root != other_root:
         return f"uses a different root (rank {root} of the group, not {other_root})"
-    types, other_types = (sorted({_dtype(i[1] if isinstance(i, tuple) else i) for i in its}) for its in (items, others))
+    types, other_types = (
+        sorted({_dtype_name(i[1] if isinstance(i, tuple) else i) for i in entries}) for entries in (items, others)
+    )
     if types != other_types:
         return (
             f"passes a different dtype ({', '.join(types)}, not {', '.join(other_types)}): a conversion or "
@@ -93,339 +94,362 @@ def difference(given: tuple[Any, ...], expected: tuple[Any, ...]) -> str:
     return ""
 
 
-def _dtype(dtype: Any) -> str:
+def _dtype_name(dtype: Any) -> str:
     return str(dtype).removeprefix("torch.")
 
 
 class PeerLost(RuntimeError):
-    """What an operation with a lost rank raises; a RuntimeError, as with gloo."""
+    """Raised by an operation with a failed rank. It is a `RuntimeError`, as with gloo."""
 
 
-class Rendezvous:
-    """One collective, from its first rank's entry to its end. `refused` is the signature that did not fit."""
+class PendingCollective:
+    """A collective, from the first rank's entry until its completion.
 
-    __slots__ = ("calls", "channel", "done", "entrants", "ops", "plan", "refused", "sequence", "signature")
+    `mismatched_signature` holds the signature of a call that was rejected.
+    """
 
-    def __init__(self, channel: Channel, sequence: int, given: tuple[Any, ...], size: int) -> None:
-        self.channel, self.sequence, self.signature = channel, sequence, given
-        self.refused: tuple[Any, ...] | None = None
-        self.calls: list[Call | None] = [None] * channel.size
-        self.ops: list[Op] = []
+    __slots__ = (
+        "calls",
+        "done",
+        "entrants",
+        "group_state",
+        "load",
+        "mismatched_signature",
+        "ops",
+        "sequence",
+        "signature",
+    )
+
+    def __init__(self, group_state: SimulatedGroupState, sequence: int, call_sig: tuple[Any, ...], size: int) -> None:
+        self.group_state, self.sequence, self.signature = group_state, sequence, call_sig
+        self.mismatched_signature: tuple[Any, ...] | None = None
+        self.calls: list[CollectiveCall | None] = [None] * group_state.size
+        self.ops: list[CommOp] = []
         self.entrants: list[int] = []  # group ranks, in the order of `ops`
-        self.plan = channel.plan(given, size)
-        self.done = Event(self._describe)
+        self.load = group_state.collective_load(call_sig, size)
+        self.done = SimEvent(self._describe)
 
-    def entered(self) -> list[int]:
-        """Global ranks that have entered."""
-        return [rank for rank, call in zip(self.channel.ranks, self.calls, strict=True) if call is not None]
+    def entered_ranks(self) -> list[int]:
+        """Return the global ranks that have entered the collective."""
+        return [rank for rank, call in zip(self.group_state.ranks, self.calls, strict=True) if call is not None]
 
-    def missing(self) -> list[int]:
-        """Global ranks that have not."""
-        return [rank for rank, call in zip(self.channel.ranks, self.calls, strict=True) if call is None]
+    def missing_ranks(self) -> list[int]:
+        """Return the global ranks that have not entered the collective."""
+        return [rank for rank, call in zip(self.group_state.ranks, self.calls, strict=True) if call is None]
 
     def _describe(self) -> str:
-        text = f"{self.signature[0]} #{self.sequence} of group {self.channel.name} ({format_size(self.ops[0].size)})"
-        missing = self.missing()
+        text = (
+            f"{self.signature[0]} #{self.sequence} of group {self.group_state.name} ({format_size(self.ops[0].size)})"
+        )
+        missing = self.missing_ranks()
         if missing:
-            return f"{text}, entered by {ranks_text(self.entered())}, not by {ranks_text(missing)}"
+            return f"{text}, entered by {format_ranks(self.entered_ranks())}, not by {format_ranks(missing)}"
         return f"{text}, entered by all, in flight"
 
 
-class Message:
+class PendingMessage:
     """A posted send or receive. Ranks are group ranks; `peer` is None for a receive from any rank.
 
-    With `take`, which gets what arrives, the buffer lies in another process, and what is sent is a copy already.
+    If `on_receive` is set, the buffer is in another process: the callback gets the received data, and sent data is
+    already a copy.
     """
 
-    __slots__ = ("channel", "done", "matched", "me", "op", "peer", "sends", "tag", "take", "tensor")
+    __slots__ = ("done", "group_rank", "group_state", "is_send", "matched", "on_receive", "op", "peer", "tag", "tensor")
 
     def __init__(
         self,
-        channel: Channel,
+        group_state: SimulatedGroupState,
         tensor: Tensor,
-        sends: bool,
-        me: int,
+        is_send: bool,
+        group_rank: int,
         peer: int | None,
         tag: int,
-        op: Op,
-        take: Callable[[Tensor], None] | None = None,
+        op: CommOp,
+        on_receive: Callable[[Tensor], None] | None = None,
     ) -> None:
-        self.channel, self.tensor, self.sends, self.take = channel, tensor, sends, take
-        self.me, self.peer, self.tag, self.op = me, peer, tag, op
+        self.group_state, self.tensor, self.is_send, self.on_receive = group_state, tensor, is_send, on_receive
+        self.group_rank, self.peer, self.tag, self.op = group_rank, peer, tag, op
         self.matched = False
-        self.done = Event(self._describe)
+        self.done = SimEvent(self._describe)
 
     def _describe(self) -> str:
-        what = "send to" if self.sends else "recv from"
-        who = "any rank" if self.peer is None else f"rank {self.channel.ranks[self.peer]}"
-        state = "in flight" if self.matched else f"no matching {'recv' if self.sends else 'send'} is posted"
-        return f"{what} {who}, tag {self.tag}, group {self.channel.name} ({format_size(self.op.size)}), {state}"
+        action = "send to" if self.is_send else "recv from"
+        peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
+        state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
+        return f"{action} {peer_name}, tag {self.tag}, group {self.group_state.name} ({format_size(self.op.size)}), {state}"
 
 
-class Channel:
-    """What the ranks of one group share: the collectives under way and the messages posted."""
+class SimulatedGroupState:
+    """State shared by the ranks of a process group: pending collectives and posted messages."""
 
     def __init__(self, fabric: Fabric, name: str, ranks: tuple[int, ...]) -> None:
         self.fabric, self.name, self.ranks, self.size = fabric, name, ranks, len(ranks)
-        self.meetings: dict[int, Rendezvous] = {}
-        self._plans: dict[tuple[Any, ...], Plan] = {}
-        self._running: deque[Rendezvous] = deque()
-        self._sends: dict[tuple[int, int], list[Message]] = {}
-        self._recvs: dict[tuple[int, int], list[Message]] = {}
-        self._lines: dict[tuple[int, int], deque[tuple[Message, Message]]] = {}
+        self.pending_collectives: dict[int, PendingCollective] = {}
+        self._load_cache: dict[tuple[Any, ...], CollectiveLoad] = {}
+        self._running: deque[PendingCollective] = deque()
+        self._sends: dict[tuple[int, int], list[PendingMessage]] = {}
+        self._recvs: dict[tuple[int, int], list[PendingMessage]] = {}
+        self._transfer_queues: dict[tuple[int, int], deque[tuple[PendingMessage, PendingMessage]]] = {}
         self._joined: set[int] = set()
-        self._gone: set[int] = set()
-        self.made = Event(self._describe)
+        self._lost_ranks: set[int] = set()
+        self.created = SimEvent(self._describe)
 
-    def join(self, group_rank: int) -> Event:
-        """A rank makes the group; what happens when all of its ranks have."""
+    def join(self, group_rank: int) -> SimEvent:
+        """Record that a rank created the group. Return the event that fires once all ranks have."""
         self._joined.add(group_rank)
-        kernel = self.fabric.kernel
+        scheduler = self.fabric.scheduler
         if len(self._joined) == self.size:
-            kernel.at(kernel.now, lambda: kernel.fire(self.made))  # not at once: all go on in the order of ranks
-        return self.made
+            # deferred, so that ranks resume in rank order
+            scheduler.call_at(scheduler.now, lambda: scheduler.fire(self.created))
+        return self.created
 
-    def missing(self) -> list[int]:
-        """Global ranks that have not made the group."""
+    def missing_ranks(self) -> list[int]:
+        """Return the global ranks that have not created the group yet."""
         return [rank for position, rank in enumerate(self.ranks) if position not in self._joined]
 
     def _describe(self) -> str:
-        return f"new_group for {ranks_text(self.ranks)}, not called by {ranks_text(self.missing())}"
+        return f"new_group for {format_ranks(self.ranks)}, not called by {format_ranks(self.missing_ranks())}"
 
     # --- collectives ------------------------------------------------------------------------------------------------
 
-    def enter(self, group_rank: int, sequence: int, call: Call, op: Op) -> Rendezvous:
-        """A rank enters its next collective.
+    def enter(self, group_rank: int, sequence: int, call: CollectiveCall, op: CommOp) -> PendingCollective:
+        """Register a rank's call to the collective with this sequence number.
 
-        Raises CollectiveMismatch when it is not the one that the others entered.
+        Raises:
+            CollectiveMismatch: If the call differs from that of the other ranks.
         """
-        given = signature(call)
-        meeting = self.meetings.get(sequence)
-        if meeting is None:
-            meeting = self.meetings[sequence] = Rendezvous(self, sequence, given, op.size)
-        elif given != meeting.signature:
-            meeting.refused = given
-            raise CollectiveMismatch(self._mismatch(meeting, group_rank, given), rank=self.ranks[group_rank])
-        meeting.calls[group_rank] = call
-        meeting.ops.append(op)
-        meeting.entrants.append(group_rank)
-        if self._gone:
-            self._break(meeting.done)
-        if len(meeting.ops) == self.size:
-            del self.meetings[sequence]
+        call_sig = call_signature(call)
+        collective = self.pending_collectives.get(sequence)
+        if collective is None:
+            collective = self.pending_collectives[sequence] = PendingCollective(self, sequence, call_sig, op.size)
+        elif call_sig != collective.signature:
+            collective.mismatched_signature = call_sig
+            raise CollectiveMismatch(
+                self._format_mismatch(collective, group_rank, call_sig), rank=self.ranks[group_rank]
+            )
+        collective.calls[group_rank] = call
+        collective.ops.append(op)
+        collective.entrants.append(group_rank)
+        if self._lost_ranks:
+            self._fail_event(collective.done)
+        if len(collective.ops) == self.size:
+            del self.pending_collectives[sequence]
             if call.kind == "all_to_all":
-                self._exchange(meeting, group_rank)
-            elif call.kind == "all_gather" or any(item.gives[0].is_sparse for item in call.items if item.gives):
-                self._gather(meeting)
-            last = max(op.posted for op in meeting.ops)
-            self.fabric.kernel.at(last, lambda: self._complete(meeting))
-        return meeting
+                self._update_all_to_all_load(collective, group_rank)
+            elif call.kind == "all_gather" or any(item.inputs[0].is_sparse for item in call.items if item.inputs):
+                self._update_gather_load(collective)
+            last_entry_time = max(op.posted for op in collective.ops)
+            self.fabric.scheduler.call_at(last_entry_time, lambda: self._on_all_entered(collective))
+        return collective
 
-    def _complete(self, meeting: Rendezvous) -> None:
-        """The last rank has entered, by the virtual clock."""
-        if self._gone:
-            self._break(meeting.done)
+    def _on_all_entered(self, collective: PendingCollective) -> None:
+        """Queue a collective at the virtual time at which its last rank entered."""
+        if self._lost_ranks:
+            self._fail_event(collective.done)
             return
-        self._running.append(meeting)
+        self._running.append(collective)
         if len(self._running) == 1:
-            self._begin(meeting)
+            self._begin(collective)
 
-    def plan(self, given: tuple[Any, ...], size: int) -> Plan:
-        """How a collective with this signature loads the network."""
-        key = (given, size)
-        plan = self._plans.get(key)
-        if plan is None:
-            kind, _, root, items = given
+    def collective_load(self, call_sig: tuple[Any, ...], size: int) -> CollectiveLoad:
+        """Return the network load of a collective with this signature and size in bytes."""
+        key = (call_sig, size)
+        load = self._load_cache.get(key)
+        if load is None:
+            kind, _, root, items = call_sig
             dtype = (items[0][1] if isinstance(items[0], tuple) else items[0]) if items else None
-            plan = self.fabric.plan(kind, self.ranks, size, dtype.itemsize if dtype else 1, root or 0)
-            self._plans[key] = plan
-        return plan
+            load = self.fabric.collective_load(kind, self.ranks, size, dtype.itemsize if dtype else 1, root or 0)
+            self._load_cache[key] = load
+        return load
 
-    def _begin(self, meeting: Rendezvous) -> None:
-        kernel, plan = self.fabric.kernel, meeting.plan
+    def _begin(self, collective: PendingCollective) -> None:
+        scheduler, load = self.fabric.scheduler, collective.load
 
         def transfer() -> None:
-            if plan.busiest > 0.0:
-                kernel.network.start(kernel.now, 1.0, plan.usage, lambda now: self._end(meeting))
+            if load.max_link_bytes > 0.0:
+                scheduler.network.start(scheduler.now, 1.0, load.usage, lambda now: self._end(collective))
             else:
-                self._end(meeting)
+                self._end(collective)
 
-        if plan.latency > 0.0:
-            kernel.at(kernel.now + plan.latency, transfer)
+        if load.latency > 0.0:
+            scheduler.call_at(scheduler.now + load.latency, transfer)
         else:
             transfer()
 
-    def _end(self, meeting: Rendezvous) -> None:
-        kernel = self.fabric.kernel
-        if meeting.done.error is not None:
+    def _end(self, collective: PendingCollective) -> None:
+        scheduler = self.fabric.scheduler
+        if collective.done.error is not None:
             self._running.popleft()
             return
-        calls = [call for call in meeting.calls if call is not None]
-        numerics.perform(calls)
+        calls = [call for call in collective.calls if call is not None]
+        numerics.apply_collective(calls)
         for call in calls:
-            if call.take is not None:
-                call.items = []  # its tensors are lent, and the meeting may be remembered for a while
-        for op in meeting.ops:
-            op.done = kernel.now
-        kernel.fire(meeting.done)
+            if call.deliver_outputs is not None:
+                call.items = []  # release the borrowed tensors; the collective may outlive them
+        for op in collective.ops:
+            op.done = scheduler.now
+        scheduler.fire(collective.done)
         self._running.popleft()
         if self._running:
             self._begin(self._running[0])
 
-    def _gather(self, meeting: Rendezvous) -> None:
-        """Where ranks give tensors of different sizes, as sparse ones do, the whole is known once all have entered."""
-        shares = [sum(nbytes(item.gives[0]) for item in call.items) for call in meeting.calls if call is not None]
-        if len(set(shares)) > 1 or meeting.signature[0] == "all_reduce":
-            meeting.plan = self.fabric.plan("all_gather", self.ranks, sum(shares), 1, 0)
-            for op, group_rank in zip(meeting.ops, meeting.entrants, strict=True):
-                op.nbytes, op.messages = meeting.plan.sent[group_rank]
-
-    def _exchange(self, meeting: Rendezvous, last: int) -> None:
-        """In a complete exchange every pair of ranks has a size of its own, known once all have entered."""
-        calls = [call for call in meeting.calls if call is not None]
-        self._check_shares(meeting, calls, last)
-        shares = [
-            [sum(item.gives[receiver].nbytes for item in call.items) for receiver in range(self.size)] for call in calls
+    def _update_gather_load(self, collective: PendingCollective) -> None:
+        """Recompute the load for uneven or sparse inputs, once all ranks' sizes are known."""
+        split_bytes = [
+            sum(nbytes(item.inputs[0]) for item in call.items) for call in collective.calls if call is not None
         ]
-        if len({share for row in shares for share in row}) > 1:
-            meeting.plan = self.fabric.exchange_plan(self.ranks, shares)
-            for op, group_rank in zip(meeting.ops, meeting.entrants, strict=True):
-                op.nbytes, op.messages = meeting.plan.sent[group_rank]
+        if len(set(split_bytes)) > 1 or collective.signature[0] == "all_reduce":
+            collective.load = self.fabric.collective_load("all_gather", self.ranks, sum(split_bytes), 1, 0)
+            for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
+                op.nbytes, op.messages = collective.load.sent[group_rank]
 
-    def _check_shares(self, meeting: Rendezvous, calls: list[Call], last: int) -> None:
+    def _update_all_to_all_load(self, collective: PendingCollective, last_rank: int) -> None:
+        """Validate the split sizes of an all-to-all, and recompute its load if they are uneven."""
+        calls = [call for call in collective.calls if call is not None]
+        self._check_split_sizes(collective, calls, last_rank)
+        split_bytes = [
+            [sum(item.inputs[receiver].nbytes for item in call.items) for receiver in range(self.size)]
+            for call in calls
+        ]
+        if len({split for row in split_bytes for split in row}) > 1:
+            collective.load = self.fabric.uneven_all_to_all_load(self.ranks, split_bytes)
+            for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
+                op.nbytes, op.messages = collective.load.sent[group_rank]
+
+    def _check_split_sizes(self, collective: PendingCollective, calls: list[CollectiveCall], last_rank: int) -> None:
         for receiver, call in enumerate(calls):
             for position, item in enumerate(call.items):
-                for sender, (got, other) in enumerate(zip(item.gets, calls, strict=True)):
-                    given = other.items[position].gives[receiver]
-                    if given.numel() != got.numel():
+                for sender, (output, other) in enumerate(zip(item.outputs, calls, strict=True)):
+                    sent = other.items[position].inputs[receiver]
+                    if sent.numel() != output.numel():
                         raise CollectiveMismatch(
-                            f"all_to_all #{meeting.sequence} of group {self.name}: the shares do not fit\n"
-                            f"  rank {self.ranks[sender]} sends {given.numel()} elements to rank "
-                            f"{self.ranks[receiver]}, which makes room for {got.numel()}\n"
-                            "  expected: what a rank sends to another is as long as the other's part for it",
-                            rank=self.ranks[last],
+                            f"all_to_all #{collective.sequence} of group {self.name}: the split sizes do not match\n"
+                            f"  rank {self.ranks[sender]} sends {sent.numel()} elements to rank "
+                            f"{self.ranks[receiver]}, which expects {output.numel()}\n"
+                            "  expected: each input split has the same size as the receiver's output split",
+                            rank=self.ranks[last_rank],
                         )
 
-    def _mismatch(self, meeting: Rendezvous, group_rank: int, given: tuple[Any, ...]) -> str:
+    def _format_mismatch(self, collective: PendingCollective, group_rank: int, call_sig: tuple[Any, ...]) -> str:
         return (
-            f"collective #{meeting.sequence} of group {self.name} is not the same call on all ranks\n"
-            f"  {ranks_text(meeting.entered())} entered: {signature_text(meeting.signature)}\n"
-            f"  rank {self.ranks[group_rank]} entered: {signature_text(given)}\n"
+            f"collective #{collective.sequence} of group {self.name} is not the same call on all ranks\n"
+            f"  {format_ranks(collective.entered_ranks())} entered: {format_signature(collective.signature)}\n"
+            f"  rank {self.ranks[group_rank]} entered: {format_signature(call_sig)}\n"
             "  expected: the same call, reduction, root, number of elements and type on every rank, in the same order"
         )
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
-    def post(self, message: Message) -> None:
-        """Post a send or receive; starts the transfer when its other end is there (first posted, first matched)."""
-        if message.peer in self._gone:
-            self._break(message.done)
+    def post(self, message: PendingMessage) -> None:
+        """Post a send or receive, and start the transfer if it has a match. Matching is FIFO."""
+        if message.peer in self._lost_ranks:
+            self._fail_event(message.done)
             return
-        here, there = (self._sends, self._recvs) if message.sends else (self._recvs, self._sends)
-        place = (message.peer if message.sends and message.peer is not None else message.me, message.tag)
-        waiting = there.get(place)
+        own_side, other_side = (self._sends, self._recvs) if message.is_send else (self._recvs, self._sends)
+        match_key = (message.peer if message.is_send and message.peer is not None else message.group_rank, message.tag)
+        waiting = other_side.get(match_key)
         for position, other in enumerate(waiting or ()):
-            if _fits(message, other):
+            if _peers_match(message, other):
                 assert waiting is not None
                 del waiting[position]
-                self._match(*((message, other) if message.sends else (other, message)))
+                self._match(*((message, other) if message.is_send else (other, message)))
                 return
-        here.setdefault(place, []).append(message)
+        own_side.setdefault(match_key, []).append(message)
 
-    def _match(self, send: Message, recv: Message) -> None:
+    def _match(self, send: PendingMessage, recv: PendingMessage) -> None:
         if send.tensor.numel() > recv.tensor.numel() or send.tensor.dtype != recv.tensor.dtype:
             raise CollectiveMismatch(
                 f"a message does not fit the buffer it is received into (group {self.name}, tag {send.tag})\n"
-                f"  rank {self.ranks[send.me]} sends {send.tensor.numel()} x {_dtype(send.tensor.dtype)}\n"
-                f"  rank {self.ranks[recv.me]} receives into {recv.tensor.numel()} x {_dtype(recv.tensor.dtype)}\n"
+                f"  rank {self.ranks[send.group_rank]} sends {send.tensor.numel()} x {_dtype_name(send.tensor.dtype)}\n"
+                f"  rank {self.ranks[recv.group_rank]} receives into {recv.tensor.numel()} x {_dtype_name(recv.tensor.dtype)}\n"
                 "  expected: the same type at both ends, and a buffer that the whole message fits into",
-                rank=self.ranks[recv.me],
+                rank=self.ranks[recv.group_rank],
             )
         fabric = self.fabric
         fabric.num_messages += 1
         send.matched = recv.matched = True
-        recv.peer = send.me
+        recv.peer = send.group_rank
         key = (self.name, "p", fabric.num_messages)
-        peers = (self.ranks[send.me], self.ranks[recv.me])
+        peers = (self.ranks[send.group_rank], self.ranks[recv.group_rank])
         for message in (send, recv):
             message.op.key, message.op.peers = key, peers
-        line = self._lines.setdefault((send.me, recv.me), deque())
-        line.append((send, recv))
-        if len(line) == 1:
-            self._transfer(line)
+        queue = self._transfer_queues.setdefault((send.group_rank, recv.group_rank), deque())
+        queue.append((send, recv))
+        if len(queue) == 1:
+            self._transfer(queue)
 
-    def _transfer(self, line: deque[tuple[Message, Message]]) -> None:
-        send, recv = line[0]
-        kernel = self.fabric.kernel
-        route = self.fabric.placement.route(self.ranks[send.me], self.ranks[recv.me])
+    def _transfer(self, queue: deque[tuple[PendingMessage, PendingMessage]]) -> None:
+        send, recv = queue[0]
+        scheduler = self.fabric.scheduler
+        route = self.fabric.placement.route(self.ranks[send.group_rank], self.ranks[recv.group_rank])
 
-        def left(now: float) -> None:
+        def on_sent(now: float) -> None:
             if send.done.error is not None:
                 return
-            send.op.done = kernel.now
-            kernel.fire(send.done)
-            data = send.tensor if route.latency <= 0.0 or send.take is not None else _snapshot(send.tensor)
-            if send.take is not None:
-                send.tensor = _NOTHING  # it is lent
-            kernel.at(kernel.now + route.latency, lambda: self._arrive(recv, data))
-            line.popleft()
-            if line:
-                self._transfer(line)
+            send.op.done = scheduler.now
+            scheduler.fire(send.done)
+            data = send.tensor if route.latency <= 0.0 or send.on_receive is not None else _snapshot(send.tensor)
+            if send.on_receive is not None:
+                send.tensor = _EMPTY_TENSOR  # release the borrowed tensor
+            scheduler.call_at(scheduler.now + route.latency, lambda: self._deliver(recv, data))
+            queue.popleft()
+            if queue:
+                self._transfer(queue)
 
-        def leave() -> None:
-            kernel.network.start(kernel.now, float(send.op.size), route.links, left)
+        def start_flow() -> None:
+            scheduler.network.start(scheduler.now, float(send.op.size), route.links, on_sent)
 
-        if route.sending > 0.0:
-            kernel.at(kernel.now + route.sending, leave)
+        if route.send_overhead > 0.0:
+            scheduler.call_at(scheduler.now + route.send_overhead, start_flow)
         else:
-            leave()
+            start_flow()
 
     # --- lost ranks -------------------------------------------------------------------------------------------------
 
-    def lose(self, rank: int) -> None:
-        """A rank is gone: what the others do with it breaks. Receives from any rank go on, as gloo's do."""
+    def on_rank_lost(self, rank: int) -> None:
+        """Fail all operations that involve a lost rank. As in gloo, any-source receives stay pending."""
         if rank not in self.ranks:
             return
-        gone = self.ranks.index(rank)
-        self._gone.add(gone)
-        for meeting in (*self.meetings.values(), *self._running):
-            self._break(meeting.done)
+        lost_rank = self.ranks.index(rank)
+        self._lost_ranks.add(lost_rank)
+        for collective in (*self.pending_collectives.values(), *self._running):
+            self._fail_event(collective.done)
         for waiting in (*self._sends.values(), *self._recvs.values()):
-            for message in [one for one in waiting if gone in (one.me, one.peer)]:
+            for message in [posted for posted in waiting if lost_rank in (posted.group_rank, posted.peer)]:
                 waiting.remove(message)
-                self._break(message.done)
-        for pair in [pair for pair in self._lines if gone in pair]:
-            for message in (end for both in self._lines.pop(pair) for end in both):
-                self._break(message.done)
+                self._fail_event(message.done)
+        for pair in [pair for pair in self._transfer_queues if lost_rank in pair]:
+            for message in (end for matched in self._transfer_queues.pop(pair) for end in matched):
+                self._fail_event(message.done)
 
-    def _break(self, event: Event) -> None:
-        """The event will not happen; who waits for it hears so when the loss is known."""
+    def _fail_event(self, event: SimEvent) -> None:
+        """Fail `event` with `PeerLost`, waking its waiters once the loss is detected."""
         if event.error is None and not event.done:
-            names = ranks_text([self.ranks[rank] for rank in self._gone])
+            names = format_ranks([self.ranks[rank] for rank in self._lost_ranks])
             event.error = PeerLost(f"connection closed by peer: {names} of group {self.name} lost")
-            kernel = self.fabric.kernel
-            kernel.at(max(kernel.now, self.fabric.known_at), lambda: kernel.fire(event))
+            scheduler = self.fabric.scheduler
+            scheduler.call_at(max(scheduler.now, self.fabric.loss_detected_at), lambda: scheduler.fire(event))
 
-    def _arrive(self, recv: Message, data: Tensor) -> None:
-        kernel = self.fabric.kernel
-        if recv.take is not None:
-            recv.take(data)
+    def _deliver(self, recv: PendingMessage, data: Tensor) -> None:
+        scheduler = self.fabric.scheduler
+        if recv.on_receive is not None:
+            recv.on_receive(data)
         else:
             with torch.no_grad(), without_dispatch():
-                numerics.copy(recv.tensor, data)
-        recv.op.done = kernel.now
-        kernel.fire(recv.done)
+                numerics.copy_data(recv.tensor, data)
+        recv.op.done = scheduler.now
+        scheduler.fire(recv.done)
 
 
-def _fits(message: Message, other: Message) -> bool:
-    """Whether two posted ends (same destination and tag) are of one message."""
-    if message.sends:
-        return other.peer is None or other.peer == message.me
-    return message.peer is None or message.peer == other.me
+def _peers_match(message: PendingMessage, other: PendingMessage) -> bool:
+    """Return whether a send and a receive with the same destination and tag match."""
+    if message.is_send:
+        return other.peer is None or other.peer == message.group_rank
+    return message.peer is None or message.peer == other.group_rank
 
 
 def _snapshot(tensor: Tensor) -> Tensor:
-    """The data as it is now: the sender may change its tensor once the send is done."""
+    """Clone the sent data, since the sender may modify its tensor once the send completes."""
     if tensor.is_meta:
         return tensor
     with torch.no_grad(), without_dispatch():

@@ -1,4 +1,4 @@
-"""A key-value store whose waits stand still on the virtual clock, for programs that use `torch.distributed`'s store."""
+"""A `torch.distributed` key-value store that blocks in virtual time."""
 
 from __future__ import annotations
 
@@ -9,82 +9,82 @@ from typing import Any
 import torch.distributed as dist
 
 from geartrain.common.torch_compat import Store
-from geartrain.engines.simulated.core.scheduler import Event
+from geartrain.engines.simulated.core.scheduler import SimEvent
 from geartrain.engines.simulated.fabric import Fabric
 
-_DEFAULT = timedelta(minutes=5)
+_DEFAULT_TIMEOUT = timedelta(minutes=5)
 
 
 class SimulatedStore(Store):
-    """Shared by all ranks of a run; reading and writing take no virtual time.
+    """Key-value store shared by all ranks of a run. Reads and writes take no virtual time.
 
     Args:
-        fabric: whose clock a wait stands still on.
+        fabric: The simulation whose clock is used for waits.
     """
 
     def __init__(self, fabric: Fabric) -> None:
         super().__init__()
         self._fabric = fabric
         self._values: dict[str, bytes] = {}
-        self._written: dict[str, Event] = {}
-        self._timeout = _DEFAULT
+        self._write_events: dict[str, SimEvent] = {}
+        self._timeout = _DEFAULT_TIMEOUT
 
     def set(self, key: str, value: Any) -> None:
-        self._fabric.kernel.sync()
-        self._values[key] = _bytes(value)
-        written = self._written.pop(key, None)
-        if written is not None:
-            self._fabric.kernel.fire(written)
+        self._fabric.scheduler.sync()
+        self._values[key] = _to_bytes(value)
+        write_event = self._write_events.pop(key, None)
+        if write_event is not None:
+            self._fabric.scheduler.fire(write_event)
 
     def get(self, key: str, timeout: timedelta | None = None) -> bytes:
         self.wait([key], timeout)
         return self._values[key]
 
     def add(self, key: str, amount: int) -> int:
-        self._fabric.kernel.sync()
+        self._fabric.scheduler.sync()
         if not amount:
-            self._fabric.kernel.look(f"looks at the number {key!r} of the store")
+            self._fabric.scheduler.count_failed_poll(f"polling the counter {key!r} of the store")
         total = int(self._values.get(key, b"0")) + amount
         self.set(key, str(total))
         return total
 
     def compare_set(self, key: str, expected: Any, desired: Any) -> bytes:
-        self._fabric.kernel.sync()
+        self._fabric.scheduler.sync()
         current = self._values.get(key)
-        if current == _bytes(expected) or (current is None and not _bytes(expected)):
+        if current == _to_bytes(expected) or (current is None and not _to_bytes(expected)):
             self.set(key, desired)
-            return _bytes(desired)
-        self._fabric.kernel.look(f"looks for another value of {key!r} in the store")
-        return _bytes(expected) if current is None else current
+            return _to_bytes(desired)
+        self._fabric.scheduler.count_failed_poll(f"polling for another value of {key!r} in the store")
+        return _to_bytes(expected) if current is None else current
 
     def append(self, key: str, value: Any) -> None:
-        self.set(key, self._values.get(key, b"") + _bytes(value))
+        self.set(key, self._values.get(key, b"") + _to_bytes(value))
 
     def check(self, keys: Sequence[str]) -> bool:
-        kernel = self._fabric.kernel
-        kernel.sync()
+        scheduler = self._fabric.scheduler
+        scheduler.sync()
         missing = [key for key in keys if key not in self._values]
         if missing:
-            kernel.idle(f"checks the store for {missing[0]!r}")
+            scheduler.back_off(f"checks the store for {missing[0]!r}")
             return all(key in self._values for key in keys)
         return True
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        kernel = self._fabric.kernel
-        deadline = kernel.sync().now + (timeout or self._timeout).total_seconds()
+        scheduler = self._fabric.scheduler
+        deadline = scheduler.sync().now + (timeout or self._timeout).total_seconds()
         for key in keys:
             while key not in self._values:
-                written = self._written.setdefault(key, Event(f"key {key!r} of the store"))
-                if not self._fabric.wait(written, None, "store", deadline):
+                write_event = self._write_events.setdefault(key, SimEvent(f"key {key!r} of the store"))
+                if not self._fabric.wait(write_event, None, "store", deadline):
                     raise dist.DistStoreError(f"waited {timeout or self._timeout} of virtual time for key {key!r}")
 
     def delete_key(self, key: str) -> bool:
-        self._fabric.kernel.sync()
+        self._fabric.scheduler.sync()
         return self._values.pop(key, None) is not None
 
     def num_keys(self, prefix: str = "") -> int:
-        self._fabric.kernel.sync()
-        self._fabric.kernel.look("looks how many keys the store has")
+        self._fabric.scheduler.sync()
+        self._fabric.scheduler.count_failed_poll("polling the store's key count")
         return sum(key.startswith(prefix) for key in self._values)
 
     def set_timeout(self, timeout: timedelta) -> None:
@@ -95,5 +95,5 @@ class SimulatedStore(Store):
         return self._timeout
 
 
-def _bytes(value: Any) -> bytes:
+def _to_bytes(value: Any) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)

@@ -1,4 +1,4 @@
-"""Real small tasks, and the stand-in for a workload. A new task adds a line to `TASKS`."""
+"""Small real training tasks, and the proxy task for workloads. Register new tasks in `TASKS`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from geartrain.common.errors import TaskError, UnknownName
-from geartrain.common.plugins import WithAddOns
-from geartrain.common.resource_limits import check_whole
-from geartrain.common.spec_string import split_pairs, whole_number
-from geartrain.common.usercode.loader import own_class
+from geartrain.common.errors import TaskError, UnknownNameError
+from geartrain.common.plugins import PluginRegistry
+from geartrain.common.resource_limits import check_int_range
+from geartrain.common.spec_string import parse_int, parse_key_values
+from geartrain.common.usercode.loader import load_user_class
 from geartrain.models import WORKLOADS, get_workload
 from geartrain.models.tasks.characters import Characters
 from geartrain.models.tasks.digits import Digits
@@ -21,7 +21,7 @@ from geartrain.models.tasks.packages_text import PackagesText
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.training.core.worker import Task
 
-TASKS: Mapping[str, type[Task]] = WithAddOns(
+TASKS: Mapping[str, type[Task]] = PluginRegistry(
     {
         "characters": Characters,
         "digits": Digits,
@@ -31,64 +31,67 @@ TASKS: Mapping[str, type[Task]] = WithAddOns(
     Task,
     lambda kind: kind,
 )
-"""Name -> class: the package's own, and those of other installed packages.
+"""Task classes by name, both built in and from installed plugins.
 
-What a task is stands in the first line of its docstring, where it comes from in its `source`.
+The first docstring line describes a task, and its `source` gives its origin.
 """
 
 
 def get_task(name: str) -> Task:
-    """The task that a text stands for.
+    """Create the task with the given name.
 
     Args:
-        name: of a task, with its settings if there are any ("digits:hidden=1536"); of a workload (a model without
-            numbers, for simulation); or "path/to/file.py:ClassName" for a task of the user's own, made without
-            arguments.
+        name: A task name, possibly with options ("digits:hidden_size=1536"); a workload name (a meta-tensor model for
+            simulation); or "path/to/file.py:ClassName" for a user-defined task, constructed without arguments.
 
-    Raises UnknownName when nothing is called so, TaskError when the file or class cannot be used.
+    Raises:
+        UnknownName: If the name is unknown.
+        TaskError: If the file or class cannot be used.
     """
     if name in TASKS:
         return TASKS[name]()
     if name in WORKLOADS:
         return WorkloadTask(get_workload(name))
-    known, _, settings = name.partition(":")
-    if known in TASKS:
-        return TASKS[known](**_settings(known, settings))
+    task_name, _, options = name.partition(":")
+    if task_name in TASKS:
+        return TASKS[task_name](**_parse_task_options(task_name, options))
     path, separator, class_name = name.rpartition(":")
     if separator and path.endswith(".py"):
-        return _own_task(Path(path), class_name)
-    raise UnknownName("task", name, [*TASKS, *WORKLOADS])
+        return _load_user_task(Path(path), class_name)
+    raise UnknownNameError("task", name, [*TASKS, *WORKLOADS])
 
 
-def _settings(name: str, text: str) -> dict[str, Any]:
-    """The values in `key=value,key=value` for a task that comes with the package: whole numbers, true and false."""
-    kind = TASKS[name]
-    hints = get_type_hints(kind)
-    known: dict[str, Any] = {field.name: hints[field.name] for field in fields(kind)} if is_dataclass(kind) else {}
+def _parse_task_options(name: str, text: str) -> dict[str, Any]:
+    """Parse the integer and boolean options of a registered task from `key=value,key=value`."""
+    task_class = TASKS[name]
+    hints = get_type_hints(task_class)
+    option_types: dict[str, Any] = (
+        {field.name: hints[field.name] for field in fields(task_class)} if is_dataclass(task_class) else {}
+    )
     values: dict[str, Any] = {}
-    for key, value in split_pairs(text, f"{name}:{text}", TaskError).items():
-        if key not in known:
-            raise UnknownName(f"option of task {name!r}", key, known)
+    for key, value in parse_key_values(text, f"{name}:{text}", TaskError).items():
+        if key not in option_types:
+            raise UnknownNameError(f"option of task {name!r}", key, option_types)
         try:
-            values[key] = {"true": True, "false": False}[value] if known[key] is bool else whole_number(value)
+            values[key] = {"true": True, "false": False}[value] if option_types[key] is bool else parse_int(value)
         except (KeyError, ValueError):
-            expected = "true or false" if known[key] is bool else "an integer"
+            expected = "true or false" if option_types[key] is bool else "an integer"
             raise TaskError(f"{name}: {key}={value!r} does not fit; give {expected}") from None
-        if known[key] is not bool:
-            check_whole(f"{name}: {key}", values[key], least=0)
+        if option_types[key] is not bool:
+            check_int_range(f"{name}: {key}", values[key], minimum=0)
     return values
 
 
-def _own_task(path: Path, class_name: str) -> Task:
-    found = own_class(path, class_name, Task, "task", TaskError)  # type: ignore[type-abstract]
-    # Another process knows nothing of the file: there, unpickling a task takes it from the file again.
-    copyreg.pickle(found, functools.partial(_again, f"{path.resolve()}:{class_name}"))
+def _load_user_task(path: Path, class_name: str) -> Task:
+    task_class = load_user_class(path, class_name, Task, "task", TaskError)  # type: ignore[type-abstract]
+    # Other processes cannot import the class, so unpickling loads it from the file again.
+    copyreg.pickle(task_class, functools.partial(_reduce_user_task, f"{path.resolve()}:{class_name}"))
     try:
-        return found()
+        return task_class()
     except TypeError as error:
         raise TaskError(f"{class_name} of {str(path)!r} cannot be made without arguments: {error}") from error
 
 
-def _again(text: str, task: object) -> tuple[Callable[[str], Task], tuple[str]]:
-    """How a task of the user's own is pickled: as the text that it stands for."""
+def _reduce_user_task(text: str, task: object) -> tuple[Callable[[str], Task], tuple[str]]:
+    """Pickle a user-defined task as its "file.py:ClassName" reference."""
     return get_task, (text,)

@@ -1,4 +1,4 @@
-"""Next byte of Python source text: a decoder-only transformer on the standard library of the Python that runs it."""
+"""Next-byte prediction with a decoder-only transformer, trained on Python's standard library."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.worker import Batch, Batches, Task
@@ -24,53 +24,63 @@ from geartrain.training.core.worker import Batch, Batches, Task
 _SIZE = GPT2Size(
     hidden_size=128, num_layers=4, num_heads=4, vocab_size=256, seq_len=64, dropout=0.0, tie_embeddings=False
 )
-_MOST = 4_000_000  # bytes of text
+_MAX_TEXT_BYTES = 4_000_000
 _TEST_WINDOWS = 128
 # Left out of some distributions of Python or changed by them; encodings and pydoc_data are tables unlike the rest.
-_LEFT_OUT = {"distutils", "encodings", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "site", "sysconfig", "tkinter"}
-_LEFT_OUT |= {"test", "tests", "turtledemo", "venv"}
+_EXCLUDED_MODULES = {
+    "distutils",
+    "encodings",
+    "ensurepip",
+    "idlelib",
+    "lib2to3",
+    "pydoc_data",
+    "site",
+    "sysconfig",
+    "tkinter",
+}
+_EXCLUDED_MODULES |= {"test", "tests", "turtledemo", "venv"}
 
 
-def _files(root: Path) -> list[tuple[str, Path]]:
-    """(path below the root with "/", file) in the order of the first; of the same Python the same everywhere."""
-    found: list[tuple[str, Path]] = []
-    for top in sys.stdlib_module_names - _LEFT_OUT:  # whatever else lies there was added
+def _source_files(root: Path) -> list[tuple[str, Path]]:
+    """Return sorted `(relative POSIX path, file)` pairs, the same on any machine for a given Python."""
+    files: list[tuple[str, Path]] = []
+    for top in sys.stdlib_module_names - _EXCLUDED_MODULES:  # ignores third-party files in the same folder
         paths = [root / f"{top}.py", *(root / top).rglob("*.py")]
-        found += [(path.relative_to(root).as_posix(), path) for path in paths if path.is_file()]
-    return sorted((name, path) for name, path in found if _LEFT_OUT.isdisjoint(name.split("/")[1:]))
+        files += [(path.relative_to(root).as_posix(), path) for path in paths if path.is_file()]
+    return sorted((name, path) for name, path in files if _EXCLUDED_MODULES.isdisjoint(name.split("/")[1:]))
 
 
-def _for_testing(name: str) -> bool:
+def _is_held_out(name: str) -> bool:
     return hashlib.sha256(name.encode()).digest()[0] % 10 == 0
 
 
 @cache
-def _text() -> tuple[Tensor, Tensor]:
-    """int64[bytes] for training and for testing."""
+def _load_corpus() -> tuple[Tensor, Tensor]:
+    """Return the training and test text as 1D int64 tensors of byte values."""
     parts: dict[bool, list[bytes]] = {False: [], True: []}
     size = 0
     root = Path(sysconfig.get_path("stdlib"))
-    for name, path in _files(root):
+    for name, path in _source_files(root):
         text = path.read_bytes()
-        if size + len(text) > _MOST:
+        if size + len(text) > _MAX_TEXT_BYTES:
             break
         size += len(text)
-        parts[_for_testing(name)].append(text)
-    train, test = (np.frombuffer(b"".join(parts[which]), np.uint8).astype(np.int64) for which in (False, True))
+        parts[_is_held_out(name)].append(text)
+    train, test = (np.frombuffer(b"".join(parts[held_out]), np.uint8).astype(np.int64) for held_out in (False, True))
     if min(len(train), len(test)) < _TEST_WINDOWS * (_SIZE.seq_len + 1):
         raise TaskError(f"too little of the standard library's source text lies in {str(root)!r}: {size} bytes")
     return torch.from_numpy(train), torch.from_numpy(test)
 
 
 def _windows(text: Tensor) -> tuple[Tensor, Tensor]:
-    """int64[windows, length] each: windows side by side, and what follows each of their bytes. Views of the text."""
+    """Return non-overlapping windows and their next-byte targets, as `(windows, seq_len)` views."""
     windows = text.unfold(0, _SIZE.seq_len + 1, _SIZE.seq_len)
     return windows[:, :-1], windows[:, 1:]
 
 
 def _test_sample() -> tuple[Tensor, Tensor]:
-    """128 windows spread evenly over the text for testing."""
-    inputs, targets = _windows(_text()[1])
+    """Return 128 windows spread evenly over the test text."""
+    inputs, targets = _windows(_load_corpus()[1])
     chosen = torch.linspace(0, len(inputs) - 1, _TEST_WINDOWS).long()
     return inputs[chosen], targets[chosen]
 
@@ -80,25 +90,24 @@ class Characters(Task):
 
         loss = mean over the 64 bytes of a window of -log p(byte | the bytes before it in the window)
 
-    A GPT-2 of width 128 with 4 blocks of 4 heads, a context of 64, no dropout, and a head that is not tied to the
-    embedding: 867,072 parameters, 3.5 MB of gradients. AdamW, learning rate 0.001, meant for global batches of about 16
-    windows (all chosen). A step of 16 takes 88 to 100 ms on one core.
+    The model is a GPT-2 with hidden size 128, 4 layers, 4 heads, a context of 64, no dropout and an untied LM head:
+    867,072 parameters and 3.5 MB of gradients. It uses AdamW with learning rate 0.001 and is meant for global batches
+    of about 16 windows (all our choices). Such a step takes 88 to 100 ms on one core.
 
-    Data: the standard library's source text, whole files in the order of their paths up to 4,000,000 bytes; without
-    tests, without what some distributions of Python leave out (idlelib, tkinter, ...) and without tables of characters
-    (encodings, pydoc_data). Files whose path's SHA-256 starts with a byte divisible by ten are for testing. A sample is
-    one of the windows that lie side by side, so that an epoch predicts each byte once. The same Python has the same
-    text on every machine; another version has slightly different text.
+    The data is the standard library's source: complete files in path order, up to 4,000,000 bytes. It excludes tests,
+    modules that some distributions omit (idlelib, tkinter, ...) and data tables (encodings, pydoc_data). A file is held
+    out if the first byte of its path's SHA-256 is divisible by ten. Samples are non-overlapping windows, so an epoch
+    predicts each byte once. The text is the same on every machine but differs slightly between Python versions.
 
-    One process, batch 16, seed 0, measured with the text of Python 3.11.7 (3,580,940 bytes for training, 396,416 for
-    testing): held-out loss 2.71 after 50 steps, 2.51 after 100, 2.33 after 200 (3.36 bits per byte, accuracy 0.403),
-    2.19 after 300; a guess has 5.55. The metric looks at 8,192 bytes in 0.4 s.
+    Measured in one process with batch 16, seed 0 and Python 3.11.7 (3,580,940 training and 396,416 test bytes): the
+    held-out loss is 2.71 after 50 steps, 2.51 after 100, 2.33 after 200 (3.36 bits per byte, accuracy 0.403) and 2.19
+    after 300. Uniform guessing gives 5.55. Evaluation covers 8,192 bytes and takes 0.4 s.
     """
 
     name = "characters"
     source = "source text of Python's standard library, as installed"
     sample_kind = "windows"
-    steady = True
+    static_graph = True
 
     def model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
@@ -112,22 +121,22 @@ class Characters(Task):
         return F.cross_entropy(model(batch.inputs).flatten(0, 1), batch.targets.flatten())
 
     def metric(self, model: nn.Module) -> dict[str, float]:
-        """Bits per byte, accuracy and loss on 8,192 held-out bytes; empty for a model without numbers."""
+        """Return bits per byte, accuracy and loss on 8,192 held-out bytes; empty for a meta model."""
         device = next(model.parameters()).device
         if device.type == "meta":
             return {}
         inputs, targets = _test_sample()
         training = model.training
         with uncharged(), torch.no_grad():
-            scores = model.eval()(inputs.to(device)).cpu().flatten(0, 1)
-            loss = F.cross_entropy(scores, targets.flatten()).item()
-            accuracy = float((scores.argmax(1) == targets.flatten()).float().mean())
+            logits = model.eval()(inputs.to(device)).cpu().flatten(0, 1)
+            loss = F.cross_entropy(logits, targets.flatten()).item()
+            accuracy = float((logits.argmax(1) == targets.flatten()).float().mean())
         model.train(training)
         return {"bits_per_byte": loss / math.log(2), "accuracy": accuracy, "loss": loss}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        inputs, targets = _windows(_text()[0])
-        return DealtBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        inputs, targets = _windows(_load_corpus()[0])
+        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
-    def cuts(self) -> Sequence[str]:
+    def split_points(self) -> Sequence[str]:
         return ("embedding", *(f"block{index}" for index in range(_SIZE.num_layers)), "norm", "head")

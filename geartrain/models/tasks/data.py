@@ -1,4 +1,4 @@
-"""Dealing data to workers: the same global batches for any number of workers."""
+"""Sharding of data across workers, with the same global batches for any number of workers."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from geartrain.common.errors import TaskError
 from geartrain.training.core.worker import Batch, Batches
 
 
-def share(total: int, parts: int, index: int) -> range:
-    """The `index`-th of `parts` contiguous shares of `range(total)`; the first `total % parts` have one more."""
-    size, extra = divmod(total, parts)
+def shard_range(total: int, num_shards: int, index: int) -> range:
+    """Return contiguous shard `index` of `range(total)`. The first shards take the remainder."""
+    size, extra = divmod(total, num_shards)
     start = index * size + min(index, extra)
     return range(start, start + size + (index < extra))
 
 
-class DealtBatches(Batches):
-    """One worker's share of data that lies in memory.
+class ShardedBatches(Batches):
+    """One worker's batches from an in-memory dataset.
 
         order of epoch e   = permutation drawn from (seed, e)
         global batch k     = the k-th `batch` samples of its epoch's order; an epoch's last, partial batch is dropped
-        worker r takes     = the r-th contiguous share of global batch k
+        worker r takes     = the r-th contiguous shard of global batch k
 
-    `take(n)` serves methods that choose how much they take: the worker's own stream is its contiguous share of every
-    epoch's order, epoch after epoch, so that together the workers see each sample once per epoch. The two ways keep a
-    place each; mixing them on one worker shows samples twice.
+    `take(n)` serves strategies that choose their own batch sizes. It reads the worker's local stream: its contiguous
+    shard of each epoch's order, so the workers together see each sample once per epoch. The two modes keep separate
+    positions, and mixing them on one worker repeats samples.
 
     Args:
-        inputs, targets: samples first.
-        rank, num_workers: whose share.
-        batch: global batch size, from `num_workers` to the number of samples.
-        seed: of the order, zero or more.
+        inputs, targets: Tensors with samples along dim 0.
+        rank, num_workers: This worker's rank and the number of workers.
+        batch: Global batch size, between `num_workers` and the number of samples.
+        seed: Nonnegative shuffling seed.
     """
 
     def __init__(self, inputs: Tensor, targets: Tensor, *, rank: int, num_workers: int, batch: int, seed: int) -> None:
@@ -46,44 +46,44 @@ class DealtBatches(Batches):
             )
         self._inputs, self._targets = inputs, targets
         self._rank, self._num_workers, self._batch, self._seed = rank, num_workers, batch, seed
-        self._share = share(batch, num_workers, rank)
+        self._shard = shard_range(batch, num_workers, rank)
         self._next_batch, self._next_sample = 0, 0
         self._orders: dict[int, Tensor] = {}
 
-    def deal(self, shares: Sequence[int]) -> None:
-        """See `Batches.deal`."""
-        start = sum(shares[: self._rank])
-        self._share = range(start, start + shares[self._rank])
+    def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
+        """Set the local batch size of each worker; see `Batches.set_local_batch_sizes`."""
+        start = sum(sizes[: self._rank])
+        self._shard = range(start, start + sizes[self._rank])
 
     def take(self, num_samples: int | None = None) -> Batch:
-        """This worker's share of the next global batch; or so many samples of its own stream.
+        """Return this worker's shard of the next global batch, or `num_samples` from its local stream.
 
-        The weight is samples / global batch size, also for samples of the own stream.
+        In both cases the batch's weight is its size divided by the global batch size.
         """
-        indices = self._global_share() if num_samples is None else self._own(num_samples)
+        indices = self._next_batch_indices() if num_samples is None else self._next_stream_indices(num_samples)
         return Batch(self._inputs[indices], self._targets[indices], len(indices) / self._batch)
 
-    def _global_share(self) -> Tensor:
+    def _next_batch_indices(self) -> Tensor:
         epoch, position = divmod(self._next_batch, len(self._inputs) // self._batch)
         self._next_batch += 1
-        mine, start = self._share, position * self._batch
-        return self._order(epoch)[start + mine.start : start + mine.stop]
+        shard, start = self._shard, position * self._batch
+        return self._epoch_order(epoch)[start + shard.start : start + shard.stop]
 
-    def _own(self, num_samples: int) -> Tensor:
+    def _next_stream_indices(self, num_samples: int) -> Tensor:
         if num_samples < 1:
             raise TaskError(f"a worker takes at least one sample, not {num_samples}")
-        mine = share(len(self._inputs), self._num_workers, self._rank)
-        pieces, needed = [], num_samples
+        shard = shard_range(len(self._inputs), self._num_workers, self._rank)
+        chunks, needed = [], num_samples
         while needed:
-            epoch, position = divmod(self._next_sample, len(mine))
-            count = min(needed, len(mine) - position)
-            start = mine.start + position
-            pieces.append(self._order(epoch)[start : start + count])
+            epoch, position = divmod(self._next_sample, len(shard))
+            count = min(needed, len(shard) - position)
+            start = shard.start + position
+            chunks.append(self._epoch_order(epoch)[start : start + count])
             self._next_sample += count
             needed -= count
-        return torch.cat(pieces)
+        return torch.cat(chunks)
 
-    def _order(self, epoch: int) -> Tensor:
+    def _epoch_order(self, epoch: int) -> Tensor:
         if epoch not in self._orders:
             permutation = np.random.default_rng([self._seed, epoch]).permutation(len(self._inputs))
             # The two streams may stand in different epochs; older orders are not needed again.
@@ -94,19 +94,22 @@ class DealtBatches(Batches):
         return {"next_batch": self._next_batch, "next_sample": self._next_sample, **self._identity()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where the state was taken; TaskError if it belongs to another batch size or order.
+        """Resume from a saved position. Raises `TaskError` if the batch size or sample order differs.
 
-        A place in the global batches is the same for any number of workers. In the stream of its own, a worker of
-        another number goes on where as much of an epoch has been taken.
+        The position in the global batches is independent of the number of workers. If that number has changed, the
+        local stream resumes at the same fraction of an epoch.
         """
-        mine = self._identity()
-        there, here = state.get("num_workers", 1), mine["num_workers"]
-        del mine["rank"], mine["num_workers"]
-        if different := [
-            f"{key} {state.get(key)!r}, here {mine[key]!r}" for key in mine if state.get(key) != mine[key]
+        expected = self._identity()
+        saved_workers, current_workers = state.get("num_workers", 1), expected["num_workers"]
+        del expected["rank"], expected["num_workers"]
+        if mismatches := [
+            f"{key} {state.get(key)!r}, here {expected[key]!r}" for key in expected if state.get(key) != expected[key]
         ]:
-            raise TaskError(f"the saved place in the data is of another run: {'; '.join(different)}")
-        self._next_batch, self._next_sample = state["next_batch"], state["next_sample"] * there // here
+            raise TaskError(f"the saved place in the data is of another run: {'; '.join(mismatches)}")
+        self._next_batch, self._next_sample = (
+            state["next_batch"],
+            state["next_sample"] * saved_workers // current_workers,
+        )
 
     def _identity(self) -> dict[str, Any]:
         return {

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.worker import Batch, Batches, Task
 
@@ -22,17 +22,17 @@ _FILE = Path(__file__).with_name("images") / "digits.npz"
 
 
 @cache
-def _images() -> tuple[Tensor, Tensor]:
-    """float32[1797, 1, 8, 8] in [0, 1], and int64[1797]."""
+def _load_images() -> tuple[Tensor, Tensor]:
+    """Return float32 images of shape `(1797, 1, 8, 8)` in [0, 1], and their int64 labels."""
     with np.load(_FILE) as data:
         pixels = torch.from_numpy((data["images"] / 16).astype(np.float32)).reshape(-1, 1, 8, 8)
         return pixels, torch.from_numpy(data["labels"].astype(np.int64))
 
 
 @cache
-def _split() -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Training images and labels, test images and labels: every fifth image is for testing (360 of them)."""
-    images, labels = _images()
+def _train_test_split() -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """Return training images and labels, then test images and labels (every fifth image, 360 in all)."""
+    images, labels = _load_images()
     test = torch.arange(len(images)) % 5 == 0
     return images[~test], labels[~test], images[test], labels[test]
 
@@ -41,20 +41,21 @@ def _split() -> tuple[Tensor, Tensor, Tensor, Tensor]:
 class Digits(Task):
     """Recognise handwritten digits.
 
-    38,282 parameters; learning rate 0.05, momentum 0.9, meant for global batches of about 64 (all chosen).
+    The model has 38,282 parameters. It uses learning rate 0.05 and momentum 0.9, and is meant for global batches of
+    about 64 (all our choices).
 
     Args:
-        hidden: width of the hidden layer, 1 or more; the model has 4,810 + 523 * hidden parameters. A wide one makes
-            gradients of megabytes that cost little to compute: with 1536 there are 808,138 parameters, 3.2 MB.
+        hidden_size: Size of the hidden layer, at least 1. The model has 4,810 + 523 * hidden_size parameters. A large
+            value gives megabytes of gradients for little compute: 1536 gives 808,138 parameters, or 3.2 MB.
 
-    One process, batch 64, seed 0, measured: test accuracy 0.914 after 100 steps, 0.981 after 200; chance is 0.1.
-    A step takes about 4 ms on one core.
+    Measured in one process with batch 64 and seed 0: test accuracy is 0.914 after 100 steps and 0.981 after 200; chance
+    is 0.1. A step takes about 4 ms on one core.
     """
 
     name = "digits"
     source = "the test part of Alpaydin and Kaynak 1998, UCI Optical Recognition of Handwritten Digits"
     sample_kind = "images"
-    steady = True
+    static_graph = True
 
     hidden_size: int = 64
 
@@ -81,22 +82,22 @@ class Digits(Task):
         return F.cross_entropy(model(batch.inputs), batch.targets)
 
     def metric(self, model: nn.Module) -> dict[str, float]:
-        """Accuracy and mean loss on the 360 test images; empty for a model without numbers."""
+        """Return accuracy and mean loss on the 360 test images; empty for a meta model."""
         device = next(model.parameters()).device
         if device.type == "meta":
             return {}
-        _, _, images, labels = _split()
+        _, _, images, labels = _train_test_split()
         training = model.training
         with uncharged(), torch.no_grad():
-            scores = model.eval()(images.to(device)).cpu()
-            loss = F.cross_entropy(scores, labels).item()
-            accuracy = int((scores.argmax(1) == labels).sum()) / len(labels)
+            logits = model.eval()(images.to(device)).cpu()
+            loss = F.cross_entropy(logits, labels).item()
+            accuracy = int((logits.argmax(1) == labels).sum()) / len(labels)
         model.train(training)
         return {"accuracy": accuracy, "loss": loss}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        images, labels, _, _ = _split()
-        return DealtBatches(images, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        images, labels, _, _ = _train_test_split()
+        return ShardedBatches(images, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
-    def cuts(self) -> Sequence[str]:
+    def split_points(self) -> Sequence[str]:
         return ("stem", "body", "hidden", "head")

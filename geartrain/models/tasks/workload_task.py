@@ -1,12 +1,11 @@
-"""`WorkloadTask`: trains a workload's shape, so that a model of any size is simulated for the price of its layer count.
+"""`WorkloadTask` simulates training a workload in real time proportional to its layer count.
 
-The stand-in model lives on the meta device and has the workload's parameters by name, shape and order. Its forward
-charges each layer's work; its backward charges it too and hands out a gradient for each of the layer's parameters, so
-that gradients become ready in the order and at the times of the real model. Its optimizer charges the update and runs
-no operation, which the engine would see and price: nothing is counted twice.
+Its proxy model lives on the meta device and has the workload's parameter names, shapes and order. Forward and backward
+charge each layer's cost, and gradients become ready in the same order and at the same times as in the real model. The
+optimizer charges the update without running operators, so nothing is counted twice.
 
-By default the walk through the layers is recorded once per distinct role and replayed (`geartrain.models.tasks.walk`): same
-times, to the last bit, for a quarter of the real time. Then a thousand ranks run in seconds.
+By default, the backward pass is recorded once and replayed (`geartrain.models.tasks.backward_recording`). This gives bit-identical
+times in a quarter of the real time, so a thousand ranks run in seconds.
 """
 
 from __future__ import annotations
@@ -20,21 +19,21 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import gradient_hooks, without_dispatch
-from geartrain.models.tasks.data import share
-from geartrain.models.tasks.walk import State, Walk, record
-from geartrain.perf.capture.accounting import Works, charge, charge_all
-from geartrain.perf.compute.compute import Work, backward_work, forward_work, update_work
-from geartrain.perf.workload.spec import UNUSED, Layer, Part, Workload
+from geartrain.models.tasks.backward_recording import GradState, RecordedBackward, record_backward
+from geartrain.models.tasks.data import shard_range
+from geartrain.perf.capture.accounting import OpCostSequence, charge, charge_all
+from geartrain.perf.compute.compute import OpCost, backward_op_cost, forward_op_cost, update_op_cost
+from geartrain.perf.workload.spec import UNUSED, Block, Layer, Workload
 from geartrain.training.core.worker import Batch, Batches, Task
 
 _DTYPES = {"fp64": torch.float64, "fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 @dataclass(frozen=True)
-class _Stretch:
-    """A layer with parameters and the layers without that follow it: one node of the autograd graph.
+class _LayerGroup:
+    """A layer with parameters and the parameterless layers after it, merged into one autograd node.
 
-    That changes no time: backward goes through the others before it reaches the layer whose gradients it hands out.
+    Timing is unaffected, because backward runs those later layers before it produces the gradients.
     """
 
     layers: tuple[Layer, ...]
@@ -44,7 +43,7 @@ class _Stretch:
         return tuple(p.name for layer in self.layers for p in layer.parameters)
 
 
-def _stretches(workload: Workload) -> list[_Stretch]:
+def _group_layers(workload: Workload) -> list[_LayerGroup]:
     groups: list[list[Layer]] = []
     for layer in workload.layers:
         if layer.name == UNUSED:
@@ -52,36 +51,36 @@ def _stretches(workload: Workload) -> list[_Stretch]:
         if layer.parameters or not groups:
             groups.append([])
         groups[-1].append(layer)
-    return [_Stretch(tuple(group)) for group in groups]
+    return [_LayerGroup(tuple(group)) for group in groups]
 
 
 @dataclass(frozen=True)
-class _Works:
-    """What a stretch charges for one batch size, in the order of the charges; `first` when no other comes before it."""
+class _GroupCosts:
+    """A layer group's operator costs at one batch size, in order. `first` marks the first group."""
 
     first: bool
-    forward: tuple[Work, ...]
-    backward: tuple[Work, ...]
+    forward: tuple[OpCost, ...]
+    backward: tuple[OpCost, ...]
 
 
-class _Shape:
-    """What all stand-ins of a workload share: its stretches, their work, and the walks recorded so far."""
+class _SharedProxyState:
+    """State shared by all proxy models of a workload: layer groups, costs and recorded backwards."""
 
     def __init__(self, workload: Workload) -> None:
-        self.workload, self.stretches = workload, _stretches(workload)
+        self.workload, self.groups = workload, _group_layers(workload)
         kind = workload.gradient_dtype or workload.dtype
         dtype = _DTYPES.get(kind)
         if dtype is None:
             raise TaskError(f"workload {workload.name!r} has type {kind}; known are {', '.join(_DTYPES)}")
         self.dtype = dtype
-        self._works: dict[int, tuple[_Works, ...]] = {}
-        self._forwards: dict[int, Works] = {}
-        self._forward_parts: dict[int, tuple[Works, ...]] = {}
-        self._walks: dict[tuple[int, tuple[State, ...]], Walk] = {}
+        self._group_costs: dict[int, tuple[_GroupCosts, ...]] = {}
+        self._forwards: dict[int, OpCostSequence] = {}
+        self._forward_by_group: dict[int, tuple[OpCostSequence, ...]] = {}
+        self._recordings: dict[tuple[int, tuple[GradState, ...]], RecordedBackward] = {}
         self._checked = False
 
     def check_order(self, model: nn.Module) -> None:
-        """TaskError where no module has the workload's parameters in its order. All its stand-ins are alike."""
+        """Raise `TaskError` unless `model` has the workload's parameter order. Checked only once."""
         if self._checked:
             return
         for p, (name, _) in zip(self.workload.parameters, model.named_parameters(), strict=True):
@@ -92,70 +91,74 @@ class _Shape:
                 )
         self._checked = True
 
-    def works(self, samples: int) -> tuple[_Works, ...]:
-        """The work of every stretch."""
-        if samples not in self._works:
+    def group_costs(self, samples: int) -> tuple[_GroupCosts, ...]:
+        """Return the operator costs of each layer group at batch size `samples`."""
+        if samples not in self._group_costs:
             workload = self.workload
-            self._works[samples] = tuple(
-                _Works(
-                    first=stretch is self.stretches[0],
-                    forward=tuple(forward_work(workload, layer, samples) for layer in stretch.layers),
-                    backward=tuple(backward_work(workload, layer, samples) for layer in reversed(stretch.layers)),
+            self._group_costs[samples] = tuple(
+                _GroupCosts(
+                    first=group is self.groups[0],
+                    forward=tuple(forward_op_cost(workload, layer, samples) for layer in group.layers),
+                    backward=tuple(backward_op_cost(workload, layer, samples) for layer in reversed(group.layers)),
                 )
-                for stretch in self.stretches
+                for group in self.groups
             )
-        return self._works[samples]
+        return self._group_costs[samples]
 
-    def forward(self, samples: int) -> Works:
-        """All that forward charges."""
+    def forward(self, samples: int) -> OpCostSequence:
+        """Return the operator costs of the entire forward pass."""
         if samples not in self._forwards:
-            self._forwards[samples] = Works(tuple(work for part in self.works(samples) for work in part.forward))
+            self._forwards[samples] = OpCostSequence(
+                tuple(op_cost for costs in self.group_costs(samples) for op_cost in costs.forward)
+            )
         return self._forwards[samples]
 
-    def forward_parts(self, samples: int) -> tuple[Works, ...]:
-        """What forward charges, stretch by stretch."""
-        if samples not in self._forward_parts:
-            self._forward_parts[samples] = tuple(Works(part.forward) for part in self.works(samples))
-        return self._forward_parts[samples]
+    def forward_by_group(self, samples: int) -> tuple[OpCostSequence, ...]:
+        """Return the forward operator costs of each layer group."""
+        if samples not in self._forward_by_group:
+            self._forward_by_group[samples] = tuple(
+                OpCostSequence(costs.forward) for costs in self.group_costs(samples)
+            )
+        return self._forward_by_group[samples]
 
-    def walk(self, samples: int, states: tuple[State, ...]) -> Walk:
-        """What backward does in a role."""
-        walk = self._walks.get((samples, states))
-        if walk is None:
-            scratch = StandIn(self, recorded=False)
+    def recorded_backward(self, samples: int, states: tuple[GradState, ...]) -> RecordedBackward:
+        """Return the backward pass for a batch size and gradient state, recording it on first use."""
+        recording = self._recordings.get((samples, states))
+        if recording is None:
+            scratch = ProxyModel(self, recorded=False)
             inputs = torch.empty((samples, 1), device="meta")
-            walk = self._walks[samples, states] = record(scratch, states, lambda: scratch(inputs))
-        return walk
+            recording = self._recordings[samples, states] = record_backward(scratch, states, lambda: scratch(inputs))
+        return recording
 
 
 class _Charge(torch.autograd.Function):
-    """Passes `signal` on, which only chains the stretches; charges, and makes the gradients of `parameters`."""
+    """Charges a layer group's costs and creates its gradients. `signal` only chains the groups."""
 
     @staticmethod
-    def forward(ctx: Any, works: _Works, signal: Tensor, *parameters: Tensor) -> Tensor:
-        ctx.works = works
+    def forward(ctx: Any, costs: _GroupCosts, signal: Tensor, *parameters: Tensor) -> Tensor:
+        ctx.works = costs
         # Only their shapes are used, so they need not be saved for backward.
         ctx.shapes = [p.shape if p.requires_grad else None for p in parameters]
-        for work in works.forward:
-            charge(work)
+        for op_cost in costs.forward:
+            charge(op_cost)
         return torch.empty((), dtype=signal.dtype, device=signal.device)
 
     @staticmethod
     def backward(ctx: Any, *outputs: Any) -> tuple[Tensor | None, ...]:
-        for work in ctx.works.backward:
-            charge(work)
+        for op_cost in ctx.works.backward:
+            charge(op_cost)
         output: Tensor = outputs[0]
-        before = None if ctx.works.first else output  # a gradient of the start would cost an addition per step
+        input_grad = None if ctx.works.first else output  # a gradient of the start would cost an addition per step
         # `torch.empty` because `empty_like` takes twenty times as long on the meta device.
-        made = (torch.empty(s, dtype=output.dtype, device="meta") if s is not None else None for s in ctx.shapes)
-        return (None, before, *made)
+        grads = (torch.empty(s, dtype=output.dtype, device="meta") if s is not None else None for s in ctx.shapes)
+        return (None, input_grad, *grads)
 
 
 class _Replay(torch.autograd.Function):
-    """A whole stand-in as one node of the graph. Gradients reach the parameters without the autograd engine."""
+    """Runs an entire proxy model as one autograd node, assigning gradients directly."""
 
     @staticmethod
-    def forward(ctx: Any, model: StandIn, samples: int, start: Tensor) -> Tensor:
+    def forward(ctx: Any, model: ProxyModel, samples: int, start: Tensor) -> Tensor:
         ctx.model, ctx.samples = model, samples
         return torch.empty((), dtype=start.dtype, device=start.device)
 
@@ -165,75 +168,76 @@ class _Replay(torch.autograd.Function):
         return None, None, None
 
 
-class _Part(nn.Module):
-    """A module of the stand-in: running it only lets its hooks see that forward has come to it."""
+class _ProxyModule(nn.Module):
+    """An empty submodule of the proxy model, called only to trigger its forward hooks."""
 
     def forward(self) -> None:
         return
 
 
-class StandIn(nn.Module):
-    """A model of the workload's parameters that charges the workload's work; the values of its input do not matter.
+class ProxyModel(nn.Module):
+    """A meta-tensor model that has a workload's parameters and charges its costs.
 
-    Before the work of a layer its modules run, so hooks see forward go by.
-
-    `forward(inputs)` takes any tensor whose first dimension is samples and returns a scalar, the loss.
+    `forward` takes any tensor with the batch along dim 0, ignores its values and returns a scalar loss. A layer's
+    modules are called before its cost is charged, so forward hooks fire in order.
 
     Args:
-        shape: shared by all of a workload.
-        recorded: replay the walk through the layers; otherwise take it, layer by layer.
+        shape: State shared by all proxy models of the workload.
+        recorded: Whether to replay a recording instead of running autograd layer by layer.
     """
 
-    def __init__(self, shape: _Shape, recorded: bool) -> None:
+    def __init__(self, shape: _SharedProxyState, recorded: bool) -> None:
         super().__init__()
         self.shape, self._recorded = shape, recorded
-        workload, self._own = shape.workload, list[nn.Parameter]()
+        workload, self._proxy_parameters = shape.workload, list[nn.Parameter]()
         modules: dict[str, nn.Module] = {"": self}
-        with without_dispatch():  # memory is free, and seeing it takes longer than making it
+        with without_dispatch():  # allocations cost nothing, and intercepting them is slow
             for p in workload.parameters:
                 path, _, name = p.name.rpartition(".")
                 parameter = nn.Parameter(torch.empty(p.shape, dtype=shape.dtype, device="meta"))
-                _module(modules, path).register_parameter(name, parameter)
-                self._own.append(parameter)
+                _get_or_create_module(modules, path).register_parameter(name, parameter)
+                self._proxy_parameters.append(parameter)
         shape.check_order(self)
-        owners = (dict.fromkeys(name.rpartition(".")[0] for name in stretch.names) for stretch in shape.stretches)
-        self._parts = [[modules[path] for path in paths if path] for paths in owners]
-        # Without a start that wants a gradient, a first stretch without parameters would have no backward.
+        owners = (dict.fromkeys(name.rpartition(".")[0] for name in group.names) for group in shape.groups)
+        self._group_modules = [[modules[path] for path in paths if path] for paths in owners]
+        # Without an input that requires grad, a first group without parameters would have no backward.
         self._start = torch.empty((), dtype=shape.dtype, device="meta", requires_grad=True)
 
     def forward(self, inputs: Tensor) -> Tensor:
         samples = len(inputs)
-        if self._recorded and all(_is_plain(p, self.shape.dtype) for p in self._own):
-            self._pass(samples)
+        if self._recorded and all(_is_replayable(p, self.shape.dtype) for p in self._proxy_parameters):
+            self._replay_forward(samples)
             replayed: Tensor = _Replay.apply(self, samples, self._start)  # type: ignore[no-untyped-call]
             return replayed
         signal, parameters = self._start, dict(self.named_parameters())
-        rows = zip(self._parts, self.shape.stretches, self.shape.works(samples), strict=True)
-        for parts, stretch, works in rows:
-            for part in parts:
-                part()
-            own = (parameters[name] for name in stretch.names)
-            signal = _Charge.apply(works, signal, *own)  # type: ignore[no-untyped-call]
+        rows = zip(self._group_modules, self.shape.groups, self.shape.group_costs(samples), strict=True)
+        for modules, group, costs in rows:
+            for module in modules:
+                module()
+            group_parameters = (parameters[name] for name in group.names)
+            signal = _Charge.apply(costs, signal, *group_parameters)  # type: ignore[no-untyped-call]
         return signal
 
-    def _pass(self, samples: int) -> None:
-        """Forward as recorded; where nobody watches, all of it at once."""
-        if not any(part._forward_pre_hooks or part._forward_hooks for parts in self._parts for part in parts):
+    def _replay_forward(self, samples: int) -> None:
+        """Charge the forward pass, in a single call if no module has forward hooks."""
+        if not any(
+            module._forward_pre_hooks or module._forward_hooks for modules in self._group_modules for module in modules
+        ):
             charge_all(self.shape.forward(samples))
             return
-        for parts, works in zip(self._parts, self.shape.forward_parts(samples), strict=True):
-            for part in parts:
-                part()
-            charge_all(works)
+        for modules, costs in zip(self._group_modules, self.shape.forward_by_group(samples), strict=True):
+            for module in modules:
+                module()
+            charge_all(costs)
 
     def replay(self, samples: int) -> None:
-        """Backward as recorded."""
-        parameters = self._own
+        """Replay the recorded backward pass: charge costs, create gradients and call their hooks."""
+        parameters = self._proxy_parameters
         states = tuple([(p.requires_grad, p.grad is not None) for p in parameters])
-        walk = self.shape.walk(samples, states)
-        for works, position in walk.stops:
-            if works.items:
-                charge_all(works)
+        recording = self.shape.recorded_backward(samples, states)
+        for costs, position in recording.grad_events:
+            if costs.items:
+                charge_all(costs)
             parameter = parameters[position]
             if (parameter.grad is not None) is not states[position][1]:
                 raise TaskError(
@@ -245,28 +249,28 @@ class StandIn(nn.Module):
                     parameter.grad = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
             for hook in gradient_hooks(parameter):
                 hook(parameter)
-        if walk.rest.items:
-            charge_all(walk.rest)
+        if recording.trailing_costs.items:
+            charge_all(recording.trailing_costs)
 
 
-def _module(modules: dict[str, nn.Module], path: str) -> nn.Module:
-    """The part of this name, made where it is missing."""
+def _get_or_create_module(modules: dict[str, nn.Module], path: str) -> nn.Module:
+    """Return the submodule at `path`, creating it and its parents if needed."""
     if path not in modules:
-        above, _, name = path.rpartition(".")
-        modules[path] = _Part()
-        _module(modules, above).add_module(name, modules[path])
+        parent, _, name = path.rpartition(".")
+        modules[path] = _ProxyModule()
+        _get_or_create_module(modules, parent).add_module(name, modules[path])
     return modules[path]
 
 
-def _is_plain(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
-    """Whether a parameter is as it was made; one with hooks of its own on its gradient or of another type is not."""
+def _is_replayable(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
+    """Return whether a parameter still has its original dtype and no tensor hooks."""
     return parameter.dtype == dtype and not parameter._backward_hooks
 
 
-class StandInSGD(torch.optim.Optimizer):
-    """SGD with momentum on tensors without numbers: has its state, and charges its work for parameters with gradients.
+class ProxySGD(torch.optim.Optimizer):
+    """SGD with momentum for meta tensors: allocates state and charges for parameters with gradients.
 
-    The real one takes 8 ms on the meta device for the 161 parameters of ResNet-50, more than all the rest of the step.
+    `torch.optim.SGD` takes 8 ms on the 161 meta parameters of ResNet-50, more than the rest of the step.
     """
 
     def __init__(
@@ -288,23 +292,23 @@ class StandInSGD(torch.optim.Optimizer):
                     with without_dispatch():
                         self.state[p]["momentum_buffer"] = torch.empty(p.shape, dtype=p.dtype, device="meta")
         if numel:
-            charge(update_work(self._workload, numel))
+            charge(update_op_cost(self._workload, numel))
         return loss
 
 
-class _Sizes(Batches):
-    """Batches that have a size and nothing else."""
+class _MetaBatches(Batches):
+    """Batches of meta tensors that carry only a batch size."""
 
     def __init__(self, rank: int, num_workers: int, batch: int) -> None:
         if batch < num_workers:
             raise TaskError(f"a global batch of {batch} has less than one sample for each of {num_workers} workers")
-        self._share, self._batch, self._rank = len(share(batch, num_workers, rank)), batch, rank
+        self._local_batch_size, self._batch, self._rank = len(shard_range(batch, num_workers, rank)), batch, rank
 
-    def deal(self, shares: Sequence[int]) -> None:
-        self._share = shares[self._rank]
+    def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
+        self._local_batch_size = sizes[self._rank]
 
     def take(self, num_samples: int | None = None) -> Batch:
-        count = self._share if num_samples is None else num_samples
+        count = self._local_batch_size if num_samples is None else num_samples
         inputs = torch.empty((count, 1), device="meta")
         return Batch(inputs, inputs, count / self._batch)
 
@@ -316,29 +320,29 @@ class _Sizes(Batches):
 
 
 class WorkloadTask(Task):
-    """Training that has the shape of a workload and no numbers; SGD with momentum.
+    """A task that simulates training a workload on meta tensors, using SGD with momentum.
 
     Args:
-        workload: whose step is pretended.
-        recorded: walk through the layers once per distinct role and replay that; off, every rank walks in every step,
-            which gives the same times. `torch.autograd.grad` finds gradients only when it is off.
+        workload: Workload to simulate.
+        recorded: Whether to record the backward pass once and replay it. The times are the same either way, but
+            `torch.autograd.grad` finds gradients only if this is False.
 
-    When to use: to simulate how long steps take. There is no loss and no metric to look at.
+    Use it to estimate step times. It produces no loss values or metrics.
 
         WorkloadTask(get_workload("resnet50")).model(seed=0)
     """
 
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
-        self.workload, self.recorded, self._shape = workload, recorded, _Shape(workload)
+        self.workload, self.recorded, self._shape = workload, recorded, _SharedProxyState(workload)
         self.name, self.source = workload.name, workload.source  # type: ignore[misc]
-        arithmetic = _DTYPES.get(workload.dtype)
-        self.arithmetic = None if arithmetic == self._shape.dtype else arithmetic
+        compute_dtype = _DTYPES.get(workload.dtype)
+        self.compute_dtype = None if compute_dtype == self._shape.dtype else compute_dtype
 
-    def model(self, seed: int) -> StandIn:
-        return StandIn(self._shape, self.recorded)
+    def model(self, seed: int) -> ProxyModel:
+        return ProxyModel(self._shape, self.recorded)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return StandInSGD(params, self.workload)
+        return ProxySGD(params, self.workload)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         loss: Tensor = model(batch.inputs)
@@ -348,10 +352,10 @@ class WorkloadTask(Task):
         return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return _Sizes(rank, num_workers, batch)
+        return _MetaBatches(rank, num_workers, batch)
 
-    def cuts(self) -> Sequence[str] | None:
+    def split_points(self) -> Sequence[str] | None:
         return None
 
-    def parts(self, model: nn.Module) -> tuple[Part, ...]:
-        return self.workload.parts
+    def sharding_blocks(self, model: nn.Module) -> tuple[Block, ...]:
+        return self.workload.blocks

@@ -1,4 +1,4 @@
-"""Modules whose tensors have shapes only, and what is traced on them."""
+"""Building and running modules on the meta device."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.resource_limits import check_memory
-from geartrain.common.torch_compat import READ_NUMBER, DispatchMode, flash_attention_shapes
-from geartrain.perf.capture.constant_folding import Constants
-from geartrain.perf.capture.memory_tracker import memory_of, tensors_in, with_tensors
+from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, meta_flash_attention
+from geartrain.perf.capture.constant_folding import ConstantFolder
+from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
 from geartrain.training.core.worker import Task
 
-Step = Callable[[nn.Module, int], Tensor]
-"""(module on the meta device, samples) -> scalar loss."""
+StepFn = Callable[[nn.Module, int], Tensor]
+"""Function from a meta module and a batch size to a scalar loss."""
 
 OptimizerFactory = Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
 
 
-def on_meta(module: nn.Module) -> nn.Module:
-    """A copy of a module whose parameters and buffers have shapes only; nothing is allocated, tied ones stay tied."""
+def copy_to_meta(module: nn.Module) -> nn.Module:
+    """Return a copy of `module` on the meta device, without allocating and with weight tying kept."""
     memo: dict[int, Any] = {}
     for p in module.parameters():
         memo[id(p)] = nn.Parameter(torch.empty_like(p, device="meta"), requires_grad=p.requires_grad)
@@ -34,20 +34,20 @@ def on_meta(module: nn.Module) -> nn.Module:
     return copy.deepcopy(module, memo)
 
 
-def shapes_of(task: Task, seed: int = 0) -> nn.Module:
-    """The model of a task without its numbers, however large it is.
+def build_meta_model(task: Task, seed: int = 0) -> nn.Module:
+    """Build a task's model on the meta device.
 
-    Where its constructors look at numbers, it is made with them, and takes the memory that it needs.
+    If its constructors read tensor values, it is built with real tensors and uses the memory they need.
     """
     try:
-        with torch.device("meta"), Unfilled():
+        with torch.device("meta"), SkipInitMode():
             return task.model(seed)
-    except Exception:  # whatever it is: if it is not the missing numbers, it comes again
+    except Exception:  # an error unrelated to meta tensors is raised again
         return task.model(seed)
 
 
-class Unfilled(TorchFunctionMode):
-    """Leaves out the initial numbers of parameters: shapes have none, and PyTorch takes seconds to get to see that."""
+class SkipInitMode(TorchFunctionMode):
+    """Skips `nn.init` calls, which have no effect on meta tensors but can take seconds."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(func, "__module__", None) == nn.init.__name__:
@@ -55,28 +55,28 @@ class Unfilled(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def check_room(task: Task, copies: int, instead: str, seed: int = 0) -> int:
-    """Bytes of so many models of a task, each with its gradients; ConfigurationError where this machine has fewer."""
-    tensors = [*(model := shapes_of(task, seed)).parameters(), *model.buffers()]
+def check_models_fit(task: Task, copies: int, advice: str, seed: int = 0) -> int:
+    """Return the bytes of `copies` models with gradients. Raises `ConfigurationError` if they exceed RAM."""
+    tensors = [*(model := build_meta_model(task, seed)).parameters(), *model.buffers()]
     size = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
-    what = "a model" if copies == 1 else f"{copies:,} models"
-    check_memory(2 * copies * size, f"{what} of task {task.name!r} with gradients", instead)
+    subject = "a model" if copies == 1 else f"{copies:,} models"
+    check_memory(2 * copies * size, f"{subject} of task {task.name!r} with gradients", advice)
     return 2 * copies * size
 
 
-class KnownShapes(DispatchMode):
-    """Looks up what an operation on shapes makes, where the same one came before: models repeat their layers.
+class MetaShapeCache(DispatchMode):
+    """Dispatch mode that caches the output shapes of meta operators, since models repeat their layers.
 
-    PyTorch works it out in Python for many operations, which takes half a millisecond each time. Looked up are those
-    that make new tensors of given ones, and those that only write into their first one. Other modes go inside, and see
-    every operation. A model that looks at numbers is given those that follow from sizes alone.
+    PyTorch infers many shapes in Python, at half a millisecond per call. Operators that return new tensors or mutate
+    only their first argument are cached. Modes nested inside still see every operator. A model may read values that
+    follow from shapes alone, through constant folding.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._known: dict[Any, _Made | None] = {}
-        self._constants = Constants()
-        self._attention = _Attention()
+        self._cache: dict[Any, _OutputSpec | None] = {}
+        self._constants = ConstantFolder()
+        self._attention = _FusedAttentionPatch()
 
     def __enter__(self) -> Self:
         mode: Any = super()
@@ -91,105 +91,107 @@ class KnownShapes(DispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func is READ_NUMBER and (number := self._constants.numbers(args[0])) is not None:
+        if func is TENSOR_ITEM_OP and (number := self._constants.known_values(args[0])) is not None:
             return number.item()
-        out = self._shaped(func, args, kwargs)
-        self._constants.follow(func, args, kwargs, out)
+        out = self._run_cached(func, args, kwargs)
+        self._constants.fold_op(func, args, kwargs, out)
         return out
 
-    def _shaped(self, func: Any, args: Any, kwargs: Any) -> Any:
+    def _run_cached(self, func: Any, args: Any, kwargs: Any) -> Any:
         effect = _effect(func)
-        key = (func, _shape(args), _shape(kwargs)) if effect else None
+        key = (func, _cache_key(args), _cache_key(kwargs)) if effect else None
         if key is None or _UNKNOWN in key:
-            return func(*_alike(args, kwargs), **kwargs)
-        if key in self._known:
-            made = self._known[key]
-            return args[0] if made is None else made.again()
+            return func(*_args_to_meta(args, kwargs), **kwargs)
+        if key in self._cache:
+            spec = self._cache[key]
+            return args[0] if spec is None else spec.allocate()
         out = func(*args, **kwargs)
         if effect == "writes":
-            if out is args[0] and _shape(args) == key[1]:
-                self._known[key] = None
+            if out is args[0] and _cache_key(args) == key[1]:
+                self._cache[key] = None
             return out
-        made, given = _Made(out), {memory_of(tensor) for tensor in tensors_in((args, kwargs))}
-        if made.is_new and given.isdisjoint(map(memory_of, tensors_in(out))):
-            self._known[key] = made
+        spec, input_storages = _OutputSpec(out), {storage_key(tensor) for tensor in tensors_in((args, kwargs))}
+        if spec.is_new and input_storages.isdisjoint(map(storage_key, tensors_in(out))):
+            self._cache[key] = spec
         return out
 
 
-class _Attention:
-    """Inside, attention without numbers is one kernel, as devices run it, where PyTorch would write it out.
+class _FusedAttentionPatch:
+    """Context in which attention on meta tensors is one fused kernel, as on GPUs, and not decomposed.
 
-    The public function is replaced, as a mode would not be there when checkpoints compute again in backward.
+    It patches the public function, because a mode would not be active during checkpoint recomputation.
     """
 
-    _inside, _lock = 0, threading.Lock()
+    _depth, _lock = 0, threading.Lock()
 
     def __enter__(self) -> None:
         with self._lock:
-            _Attention._inside += 1
-            functional.scaled_dot_product_attention = _attend
+            _FusedAttentionPatch._depth += 1
+            functional.scaled_dot_product_attention = _fused_sdpa
 
     def __exit__(self, *error: object) -> None:
         with self._lock:
-            _Attention._inside -= 1
-            if not _Attention._inside:
-                functional.scaled_dot_product_attention = _written_out
+            _FusedAttentionPatch._depth -= 1
+            if not _FusedAttentionPatch._depth:
+                functional.scaled_dot_product_attention = _original_sdpa
 
 
 functional: Any = nn.functional
-_written_out = functional.scaled_dot_product_attention
+_original_sdpa = functional.scaled_dot_product_attention
 
 
-def _attend(
+def _fused_sdpa(
     query: Tensor,
     key: Tensor,
     value: Tensor,
     attn_mask: Tensor | None = None,
     dropout_p: float = 0.0,
     is_causal: bool = False,
-    **more: Any,
+    **kwargs: Any,
 ) -> Tensor:
-    learned = attn_mask is not None and attn_mask.requires_grad
-    if query.is_meta and query.dim() == 4 and query.shape[-1] == value.shape[-1] and not learned:
-        return flash_attention_shapes(query, key, value, dropout_p, is_causal)
-    found: Tensor = _written_out(query, key, value, attn_mask, dropout_p, is_causal, **more)
-    return found
+    mask_requires_grad = attn_mask is not None and attn_mask.requires_grad
+    if query.is_meta and query.dim() == 4 and query.shape[-1] == value.shape[-1] and not mask_requires_grad:
+        return meta_flash_attention(query, key, value, dropout_p, is_causal)
+    output: Tensor = _original_sdpa(query, key, value, attn_mask, dropout_p, is_causal, **kwargs)
+    return output
 
 
-class _Made:
-    """The shapes of results, to make others like them."""
+class _OutputSpec:
+    """The shapes, strides and dtypes of an operator's outputs."""
 
     def __init__(self, out: Any) -> None:
-        self._several = type(out) if isinstance(out, list | tuple) else None
-        results = out if self._several else [out]
-        self._shapes = [(one.shape, one.stride(), one.dtype) if isinstance(one, Tensor) else None for one in results]
-        # A result that has more memory than it needs is not like a new one.
+        self._container_type = type(out) if isinstance(out, list | tuple) else None
+        results = out if self._container_type else [out]
+        self._shapes = [
+            (result.shape, result.stride(), result.dtype) if isinstance(result, Tensor) else None for result in results
+        ]
+        # An output with excess storage cannot be reproduced by a fresh allocation.
         self.is_new = all(
-            isinstance(one, Tensor)
-            and one.device.type == "meta"
-            and one.layout is torch.strided
-            and one.untyped_storage().nbytes() == _like(shape).untyped_storage().nbytes()
-            for one, shape in zip(results, self._shapes, strict=True)
-            if one is not None
+            isinstance(result, Tensor)
+            and result.device.type == "meta"
+            and result.layout is torch.strided
+            and result.untyped_storage().nbytes() == _empty_meta(shape).untyped_storage().nbytes()
+            for result, shape in zip(results, self._shapes, strict=True)
+            if result is not None
         )
 
-    def again(self) -> Any:
-        made = [None if shape is None else _like(shape) for shape in self._shapes]
-        return self._several(made) if self._several else made[0]
+    def allocate(self) -> Any:
+        outputs = [None if shape is None else _empty_meta(shape) for shape in self._shapes]
+        return self._container_type(outputs) if self._container_type else outputs[0]
 
 
-def _like(shape: Any) -> Tensor:
+def _empty_meta(shape: Any) -> Tensor:
     size, stride, dtype = shape
     return torch.empty_strided(size, stride, dtype=dtype, device="meta")
 
 
-def _alike(args: Any, kwargs: Any) -> Any:
-    """Arguments on the meta device, if any tensor is there: what a model makes in its forward may lie on the CPU."""
+def _args_to_meta(args: Any, kwargs: Any) -> Any:
+    """Move arguments to the meta device if they mix it with the CPU, where forward may create tensors."""
     tensors = [*tensors_in((args, kwargs))]
-    here = {tensor.device.type for tensor in tensors if tensor.dim()}
-    if here != {"cpu", "meta"}:
+    device_types = {tensor.device.type for tensor in tensors if tensor.dim()}
+    if device_types != {"cpu", "meta"}:
         return args
-    return with_tensors(args, lambda tensor: _like((tensor.shape, tensor.stride(), tensor.dtype)))
+    return map_tensors(args, lambda tensor: _empty_meta((tensor.shape, tensor.stride(), tensor.dtype)))
 
 
 _UNKNOWN = object()
@@ -197,7 +199,7 @@ _UNKNOWN = object()
 
 @cache
 def _effect(func: Any) -> Literal["makes", "writes"] | None:
-    """Whether an operation makes new tensors and changes none, writes into its first one, or does something else."""
+    """Classify an operator: "makes" new tensors, "writes" only its first argument, or None."""
     schema = getattr(func, "_schema", None)
     if schema is None:
         return None
@@ -207,17 +209,17 @@ def _effect(func: Any) -> Literal["makes", "writes"] | None:
     return "writes" if written[0] and sum(written) == 1 and len(schema.returns) == 1 else None
 
 
-def _shape(value: Any) -> Any:
-    """What of an argument decides the shapes of results; `_UNKNOWN` where that is not known."""
+def _cache_key(value: Any) -> Any:
+    """Return the properties of an argument that determine output shapes, or `_UNKNOWN`."""
     if isinstance(value, Tensor):
         if type(value) not in (Tensor, nn.Parameter) or value.device.type != "meta" or value.layout != torch.strided:
             return _UNKNOWN
         return tuple(value.shape), value.stride(), value.dtype
     if isinstance(value, list | tuple):
-        found = tuple(map(_shape, value))
-        return _UNKNOWN if _UNKNOWN in found else found
+        keys = tuple(map(_cache_key, value))
+        return _UNKNOWN if _UNKNOWN in keys else keys
     if isinstance(value, dict):
-        return _shape(tuple(value.items()))
+        return _cache_key(tuple(value.items()))
     if value is None or isinstance(value, _PLAIN):
         return type(value), value  # 1, 1.0 and True are equal, and make different types
     return _UNKNOWN

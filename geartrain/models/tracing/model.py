@@ -1,4 +1,4 @@
-"""`Model`: a module with all that its training step needs, and the workload that tracing it gives."""
+"""`Model` bundles a module with its inputs, loss and optimizer, for tracing into a workload."""
 
 from __future__ import annotations
 
@@ -9,25 +9,26 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.settings import Settings
-from geartrain.models.tracing.tracer import OptimizerFactory, module_parts, module_splits_and_blocks, trace_workload
-from geartrain.perf.workload.choices import checkpointed, with_dtype, with_master_weights
+from geartrain.models.options import WorkloadOptions
+from geartrain.models.tracing.tracer import OptimizerFactory, module_blocks, module_tp_analysis, trace_workload
 from geartrain.perf.workload.spec import Layer, Workload
+from geartrain.perf.workload.transforms import with_activation_checkpointing, with_dtype, with_master_weights
 
 
 @dataclass(frozen=True, kw_only=True)
 class Model:
-    """A module with all that one training step needs. Its values do not matter, and it may be on the meta device.
+    """A module with the inputs, loss and optimizer of its training step.
 
-    Args:
-        module: what is trained.
-        inputs: what its forward takes, for any number of samples, samples first in each.
-        loss: from what the module returns to one number.
-        optimizer: makes the optimizer from parameters; SGD with momentum if left out.
-
-    Use it: to say what `--workload path/to/file.py:function` shall look at; the function returns one.
+    Return one from the function named by `--workload path/to/file.py:function`. Tensor values are ignored, so the
+    module may be on the meta device.
 
         Model(module=nn.Linear(4, 2), inputs=[torch.empty(1, 4)], loss=lambda out: out.sum())
+
+    Args:
+        module: Module to train.
+        inputs: Example arguments of its forward, with any batch size along dim 0.
+        loss: Function from the module's output to a scalar.
+        optimizer: Function from parameters to an optimizer. Defaults to SGD with momentum.
     """
 
     module: nn.Module
@@ -37,51 +38,57 @@ class Model:
 
 
 def sgd(params: Any) -> torch.optim.Optimizer:
-    """SGD that takes all parameters at a time."""
+    """Create a multi-tensor (foreach) SGD optimizer."""
     return torch.optim.SGD(params, lr=0.1, foreach=True)
 
 
 def momentum(params: Any) -> torch.optim.Optimizer:
-    """SGD with momentum that takes all parameters at a time."""
+    """Create a multi-tensor (foreach) SGD optimizer with momentum."""
     return torch.optim.SGD(params, lr=0.1, momentum=0.9, foreach=True)
 
 
 def adamw(params: Any) -> torch.optim.Optimizer:
-    """AdamW that takes all parameters at a time."""
+    """Create a multi-tensor (foreach) AdamW optimizer."""
     return torch.optim.AdamW(params, lr=1e-4, foreach=True)
 
 
 _OPTIMIZERS: Mapping[str, OptimizerFactory] = {"sgd": sgd, "momentum": momentum, "adamw": adamw}
-_TWO_BYTES = {"bf16": torch.bfloat16, "bf16_mixed": torch.bfloat16, "fp16": torch.float16}
+_HALF_DTYPES = {"bf16": torch.bfloat16, "bf16_mixed": torch.bfloat16, "fp16": torch.float16}
 
 
-def traced(model: Model, settings: Settings, *, name: str, source: str) -> Workload:
-    """The workload of a model under the settings that every workload has; no memory where the model takes none.
+def trace_model(model: Model, options: WorkloadOptions, *, name: str, source: str) -> Workload:
+    """Trace a model into a workload under the common options. A meta model allocates no memory.
 
     Args:
-        model: whose module may be changed: it is cast where a type of two bytes was asked for.
-        settings: `own` is not looked at.
-        name, source: of the workload.
+        model: Model to trace. Its module is cast in place if a 16-bit dtype is requested.
+        options: Workload options. Model-specific ones are ignored.
+        name, source: Name and source of the workload.
     """
     module, inputs = model.module, list(model.inputs)
-    dtype = _TWO_BYTES.get(settings.dtype or "")
+    dtype = _HALF_DTYPES.get(options.dtype or "")
     if dtype is not None:
         module = module.to(dtype)
-        inputs = [one.to(dtype) if one.is_floating_point() else one for one in inputs]
-    optimizer = _OPTIMIZERS[settings.optimizer] if settings.optimizer else model.optimizer
-    found = trace_workload(module, inputs, model.loss, name=name, source=source, optimizer=optimizer)
-    layers = tuple(_scores_again(layer) for layer in found.layers)
-    splits, sequence = module_splits_and_blocks(module, inputs)
-    found = replace(found, layers=layers, parts=module_parts(module, inputs), splits=splits, sequence=sequence)
-    if settings.dtype == "bf16_mixed":
-        found = with_master_weights(found)
-    elif settings.dtype == "tf32":
-        found = with_dtype(found, "tf32")
-    return checkpointed(found, settings.activation_checkpoint)
+        inputs = [tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in inputs]
+    optimizer = _OPTIMIZERS[options.optimizer] if options.optimizer else model.optimizer
+    workload = trace_workload(module, inputs, model.loss, name=name, source=source, optimizer=optimizer)
+    layers = tuple(_mark_attention_recomputation(layer) for layer in workload.layers)
+    tp_pairs, sequence_blocks = module_tp_analysis(module, inputs)
+    workload = replace(
+        workload,
+        layers=layers,
+        blocks=module_blocks(module, inputs),
+        tp_pairs=tp_pairs,
+        sequence_blocks=sequence_blocks,
+    )
+    if options.dtype == "bf16_mixed":
+        workload = with_master_weights(workload)
+    elif options.dtype == "tf32":
+        workload = with_dtype(workload, "tf32")
+    return with_activation_checkpointing(workload, options.activation_checkpoint)
 
 
-def _scores_again(layer: Layer) -> Layer:
-    """Fused attention computes its scores once more in backward: one of its five products, which no model asks for."""
+def _mark_attention_recomputation(layer: Layer) -> Layer:
+    """Count one of the five matmuls of fused attention's backward, the scores, as recomputation."""
     flop = sum(
         kernel.count * kernel.flop[1] / 5
         for kernel in layer.backward_kernels

@@ -1,4 +1,4 @@
-"""`Preset`: a model whose training step becomes a workload, with the number of parameters that it must have."""
+"""`ModelPreset` defines a named workload by its model and expected parameter count."""
 
 from __future__ import annotations
 
@@ -10,32 +10,31 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.settings import Settings, of_their_kind
-from geartrain.models.tracing.meta_device import Unfilled
-from geartrain.models.tracing.model import Model, traced
+from geartrain.models.options import WorkloadOptions, resolve_model_options
+from geartrain.models.tracing.meta_device import SkipInitMode
+from geartrain.models.tracing.model import Model, trace_model
 from geartrain.models.tracing.tracer import OptimizerFactory
-from geartrain.perf.capture.trace_errors import explained
-from geartrain.perf.workload.choices import with_skew
+from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import with_skew
 
 SKEW = "skew"
-"""The setting of workloads with look-ups that says how unevenly rows are looked up; it changes no shape."""
+"""Name of the option for the Zipf exponent of embedding lookups. It affects no shapes."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Preset:
-    """What a named workload is made of.
+class ModelPreset:
+    """The definition of a named workload.
 
     Attributes:
-        model: makes the model; called where new tensors have shapes only, so it allocates nothing.
-        example: makes the input of one sample, or several inputs.
-        num_parameters: how many trainable numbers the model has by the literature; checked when it is traced. None:
-            nobody said.
-        source: where the definition comes from, and the size of a sample.
-        loss: from what the model returns to one number.
-        optimizer: to count the update; SGD with momentum if left out.
-        settings: its own ones, with their defaults (a tuple: all that it may be, the default first). `model` and
-            `example` take all of them by name, but for `SKEW`.
+        model: Model factory. It is called on the meta device and allocates nothing.
+        example: Factory for the input or inputs of one sample.
+        num_parameters: Published parameter count, checked after tracing; None if unknown.
+        source: Source of the definition, and the sample size.
+        loss: Function from the model's output to a scalar.
+        optimizer: Optimizer factory. Defaults to SGD with momentum.
+        options: Model-specific options with their defaults. A tuple lists the allowed values, default first. All except
+            `SKEW` are passed to `model` and `example` as keywords.
     """
 
     model: Callable[..., nn.Module]
@@ -44,40 +43,40 @@ class Preset:
     source: str
     loss: Callable[[Any], Tensor]
     optimizer: OptimizerFactory | None = None
-    settings: Mapping[str, Any] = field(default_factory=dict)
+    options: Mapping[str, Any] = field(default_factory=dict)
 
-    def workload(self, name: str, settings: Settings | None = None) -> Workload:
-        """One training step, traced under `name`; takes under ten seconds and no memory for any preset."""
-        settings = settings or Settings()
-        own = of_their_kind(name.partition(":")[0], settings.own, self.settings)
-        skew = own.pop(SKEW, 0.0)
-        with explained(name), torch.device("meta"), Unfilled():
-            module, example = self.model(**own), self.example(**own)
+    def workload(self, name: str, options: WorkloadOptions | None = None) -> Workload:
+        """Trace one training step as workload `name`. This takes under ten seconds and no tensor memory."""
+        options = options or WorkloadOptions()
+        model_options = resolve_model_options(name.partition(":")[0], options.model_options, self.options)
+        skew = model_options.pop(SKEW, 0.0)
+        with explain_trace_errors(name), torch.device("meta"), SkipInitMode():
+            module, example = self.model(**model_options), self.example(**model_options)
         inputs = example if isinstance(example, tuple) else (example,)
         model = Model(module=module, inputs=inputs, loss=self.loss, optimizer=self.optimizer)
-        found = traced(model, settings, name=name, source=self.source)
-        if self.num_parameters is not None and not settings.own:
-            # An assert and no error of the user's: the definition is wrong if the counts differ.
-            count = found.num_parameters
+        workload = trace_model(model, options, name=name, source=self.source)
+        if self.num_parameters is not None and not options.model_options:
+            # A mismatch is a bug in the model definition, not a user error.
+            count = workload.num_parameters
             assert count == self.num_parameters, f"{name}: {count} != {self.num_parameters}"
-        return with_skew(found, skew) if skew else found
+        return with_skew(workload, skew) if skew else workload
 
 
-def class_loss(scores: Tensor) -> Tensor:
-    """Cross entropy of (..., classes) against labels whose values do not matter."""
-    rows = scores.flatten(0, -2)
+def classification_loss(logits: Tensor) -> Tensor:
+    """Return the cross-entropy of logits of shape `(..., classes)` against dummy labels."""
+    rows = logits.flatten(0, -2)
     return F.cross_entropy(rows, rows.new_empty(len(rows), dtype=torch.long))
 
 
-def image(size: int = 224) -> Callable[[], Tensor]:
-    """Makes one picture of three colours."""
+def example_image(size: int = 224) -> Callable[[], Tensor]:
+    """Return a factory for an example image of shape `(1, 3, size, size)`."""
     return lambda: torch.empty(1, 3, size, size)
 
 
-def tokens(seq_len: int, **others: Any) -> Tensor:
-    """One sequence of words; the other settings of a text model do not matter to it."""
+def example_tokens(seq_len: int, **unused_options: Any) -> Tensor:
+    """Return example token ids of shape `(1, seq_len)`, ignoring other model options."""
     return torch.empty(1, seq_len, dtype=torch.long)
 
 
-TEXT_SETTINGS: Mapping[str, Any] = {"attention": ("explicit", "fused")}
-"""What all text models have beside `length`; see `geartrain.models.zoo.attention`."""
+TEXT_OPTIONS: Mapping[str, Any] = {"attention": ("explicit", "fused")}
+"""Options of text models in addition to `seq_len`; see `geartrain.models.zoo.attention`."""

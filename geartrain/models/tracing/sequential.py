@@ -1,4 +1,4 @@
-"""The model of a task as a chain of parts, checked to be one: what a part hands on is all that the next one sees."""
+"""Validation of a task's model as a chain in which each block takes only the previous one's output."""
 
 from __future__ import annotations
 
@@ -10,91 +10,93 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tracing.meta_device import KnownShapes
-from geartrain.perf.capture.blocks import block_names, shared_names
-from geartrain.perf.workload.spec import Part
+from geartrain.models.tracing.meta_device import MetaShapeCache
+from geartrain.perf.capture.blocks import block_names, tied_parameter_names
+from geartrain.perf.workload.spec import Block
 from geartrain.training.core.worker import Task
 
 
-def parts_of(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Part, ...]:
-    """The parts of `task.cuts()` in order. TaskError where they are no chain.
+def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
+    """Return the blocks named by `task.split_points()`. Raises `TaskError` if they are not a chain.
 
-    A task without cuts has the blocks of its model's structure, where those are a chain; otherwise none.
+    Without split points, return the model's structural blocks if they form a chain, and () otherwise.
 
     Args:
-        model: of the task, on the meta device.
-        inputs: of a few samples, on the meta device.
+        model: The task's model on the meta device.
+        inputs: A small batch on the meta device.
     """
-    names = task.cuts()
+    names = task.split_points()
     if names is None:
-        return _by_structure(task, model, inputs)
-    known = dict(model.named_modules())
-    if unknown := [name for name in names if name not in known]:
+        return _infer_blocks(task, model, inputs)
+    submodules = dict(model.named_modules())
+    if unknown := [name for name in names if name not in submodules]:
         blocks = ", ".join(block_names(model)) or "none"
         raise TaskError(
             f"cuts() of task {task.name!r} names {unknown[0]!r}, and its model has no such submodule.\n"
             f"  its blocks: {blocks}\n"
             "  return their names in order, or None to have them found"
         )
-    return _parts(task, model, names, inputs)
+    return _describe_blocks(task, model, names, inputs)
 
 
-def _by_structure(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Part, ...]:
+def _infer_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
     names = block_names(model)
     try:
-        return _parts(task, model, names, inputs) if names else ()
+        return _describe_blocks(task, model, names, inputs) if names else ()
     except TaskError:
         return ()
 
 
-def _parts(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Part, ...]:
-    parts = []
-    for name, output in zip(names, _outputs(task.name, model, names, inputs), strict=True):
+def _describe_blocks(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Block, ...]:
+    blocks = []
+    for name, output in zip(names, _trace_chain(task.name, model, names, inputs), strict=True):
         if output.dim() < 1 or len(output) != len(inputs):
             raise TaskError(f"{task.name}: {name!r} hands on {tuple(output.shape)}; samples must come first")
         if name != names[-1] and not output.is_floating_point():
             raise TaskError(f"{task.name}: {name!r} returns {output.dtype}: no gradient goes back")
-        part = Part(
+        block = Block(
             modules=(name,),
             shape=tuple(output.shape[1:]),
             dtype=str(output.dtype).removeprefix("torch."),
             element_size=output.element_size(),
-            shared=shared_names(model, (name,)),
+            tied_parameters=tied_parameter_names(model, (name,)),
         )
-        parts.append(part)
-    return tuple(parts)
+        blocks.append(block)
+    return tuple(blocks)
 
 
-def part_module(model: nn.Module, modules: Sequence[str]) -> nn.Module:
-    """The submodules of these names, one after another, as one module. They stay the model's own."""
+def as_sequential(model: nn.Module, modules: Sequence[str]) -> nn.Module:
+    """Return an `nn.Sequential` of the named submodules, shared with `model` rather than copied."""
     return nn.Sequential(*(model.get_submodule(name) for name in modules))
 
 
-def _outputs(task: str, model: nn.Module, names: Sequence[str], inputs: Tensor) -> list[Tensor]:
-    """What each module hands on when the model runs; TaskError unless each takes just what the one before handed on."""
+def _trace_chain(task: str, model: nn.Module, names: Sequence[str], inputs: Tensor) -> list[Tensor]:
+    """Return each module's output. Raises `TaskError` unless each takes only the previous output."""
     entered: list[tuple[Any, int]] = []
-    left: list[tuple[str, Any, int]] = []
+    exited: list[tuple[str, Any, int]] = []
 
-    def enter(module: nn.Module, given: tuple[Any, ...], more: dict[str, Any]) -> None:
-        entered.append((given[0] if len(given) == 1 and not more else None, _version(*given[:1])))
+    def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        entered.append((args[0] if len(args) == 1 and not kwargs else None, _version(*args[:1])))
 
-    def leave(name: str, module: nn.Module, given: Any, output: Any) -> None:
-        left.append((name, output, _version(output)))
+    def leave(name: str, module: nn.Module, args: Any, output: Any) -> None:
+        exited.append((name, output, _version(output)))
 
     handles = [model.get_submodule(name).register_forward_pre_hook(enter, with_kwargs=True) for name in names]
     handles += [model.get_submodule(name).register_forward_hook(partial(leave, name)) for name in names]
     try:
-        with torch.no_grad(), KnownShapes():
+        with torch.no_grad(), MetaShapeCache():
             result = model(inputs)
     finally:
         for handle in handles:
             handle.remove()
-    # What a module returned must come to the next one as it was: an operation in place would change its version.
-    outputs = [(output, version) for _, output, version in left]
+    # Outputs must reach the next module unmodified. An in-place operator would bump their version.
+    outputs = [(output, version) for _, output, version in exited]
     passed = [(inputs, _version(inputs)), *outputs]
-    chained = [name for name, _, _ in left] == list(names) and all(isinstance(output, Tensor) for output, _ in outputs)
-    taken = [*entered, (result, _version(result))]
-    if not chained or any(a is not b or old != new for (a, old), (b, new) in zip(passed, taken, strict=True)):
+    chained = [name for name, _, _ in exited] == list(names) and all(
+        isinstance(output, Tensor) for output, _ in outputs
+    )
+    received = [*entered, (result, _version(result))]
+    if not chained or any(a is not b or old != new for (a, old), (b, new) in zip(passed, received, strict=True)):
         raise TaskError(
             f"the cuts of task {task!r} are no chain: each module must run once, in this order, on what the one before "
             "returned, the first on the inputs, and the model must return what the last did.\n"
@@ -104,5 +106,5 @@ def _outputs(task: str, model: nn.Module, names: Sequence[str], inputs: Tensor) 
 
 
 def _version(tensor: Any = None) -> int:
-    """How often a tensor was changed in place."""
+    """Return a tensor's in-place version counter, or 0 for other values."""
     return tensor._version if isinstance(tensor, Tensor) else 0

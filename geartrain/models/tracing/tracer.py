@@ -1,8 +1,8 @@
-"""`Workload` from any module: one step on the meta device, seen operation by operation.
+"""Tracing of a module into a `Workload` by running one step on the meta device.
 
-Every operation belongs to the leaf module that runs it, or to a layer of its own where no leaf does (a residual sum, a
-loss). In backward it belongs to the layer whose forward made the node of the autograd graph that runs it. The step is
-traced at two batch sizes; a line through both gives what is fixed and what grows with the batch.
+Each operator belongs to the leaf module that runs it, or to a separate layer if there is none (a residual add, the
+loss). A backward operator belongs to the layer that created its autograd node. The step is traced at two batch sizes,
+and a linear fit separates fixed from per-sample costs.
 """
 
 from __future__ import annotations
@@ -20,46 +20,53 @@ from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.models.tracing.meta_device import KnownShapes, shapes_of
+from geartrain.models.tracing.meta_device import MetaShapeCache, build_meta_model
 from geartrain.models.tracing.meta_device import OptimizerFactory as OptimizerFactory
-from geartrain.models.tracing.meta_device import Step as Step
-from geartrain.models.tracing.meta_device import on_meta as on_meta
-from geartrain.models.tracing.sequential import parts_of
-from geartrain.perf.capture.blocks import parts_by_structure
-from geartrain.perf.capture.kernels import Kernels
-from geartrain.perf.capture.memory_tracker import Footprint, Watch, memory_of, memory_shape, peak, tensors_in
-from geartrain.perf.capture.op_cost import FREE, OpCosts, dtype_key
-from geartrain.perf.capture.tp_analysis import splits_and_blocks
-from geartrain.perf.capture.trace_errors import explained
-from geartrain.perf.compute.compute import Work
-from geartrain.perf.workload.spec import UNUSED, Layer, Parameter, Part, SequenceBlock, Split, Workload
+from geartrain.models.tracing.meta_device import StepFn as StepFn
+from geartrain.models.tracing.meta_device import copy_to_meta as copy_to_meta
+from geartrain.models.tracing.sequential import sequential_blocks
+from geartrain.perf.capture.blocks import trace_blocks
+from geartrain.perf.capture.kernels import KernelBuilder
+from geartrain.perf.capture.memory_tracker import (
+    AllocationTracker,
+    StepMemoryTracker,
+    fit_peak_memory,
+    fit_step_memory,
+    storage_key,
+    tensors_in,
+)
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, dtype_key
+from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
+from geartrain.perf.capture.trace_errors import explain_trace_errors
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.workload.spec import UNUSED, Block, Layer, ParameterSpec, SequenceBlock, TPPair, Workload
 from geartrain.training.core.worker import Batch, Task
 
-_BATCHES = (2, 4)  # not 1: a batch of one takes other paths in some operations
+_TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some operations
 
 
 @dataclass
-class _Sum:
+class _CostTotals:
     flop: float = 0.0
     nbytes: float = 0.0
     kernels: int = 0
-    works: list[Work] = field(default_factory=list)
+    op_costs: list[OpCost] = field(default_factory=list)
 
-    def add(self, work: Work) -> None:
-        self.flop += work.flop
-        self.nbytes += work.nbytes
-        self.kernels += work.num_kernels
-        if work.num_kernels:
-            self.works.append(work)
+    def add(self, op_cost: OpCost) -> None:
+        self.flop += op_cost.flop
+        self.nbytes += op_cost.nbytes
+        self.kernels += op_cost.num_kernels
+        if op_cost.num_kernels:
+            self.op_costs.append(op_cost)
 
 
 @dataclass(eq=False)
-class _Record:
-    """What one layer did in one traced step; `parameters` are the indices of those that it is the first to use."""
+class _LayerRecord:
+    """The trace of one layer. `parameters` holds the indices of those it is the first to use."""
 
     name: str
-    forward: _Sum = field(default_factory=_Sum)
-    backward: _Sum = field(default_factory=_Sum)
+    forward: _CostTotals = field(default_factory=_CostTotals)
+    backward: _CostTotals = field(default_factory=_CostTotals)
     activation: int = 0
     forward_held: list[int] = field(default_factory=list)
     backward_held: list[int] = field(default_factory=list)
@@ -70,18 +77,18 @@ class _Record:
         return not (self.forward.kernels or self.backward.kernels or self.parameters)
 
 
-class _Graph:
-    """Which layer made which node of the autograd graph.
+class _AutogradOwners:
+    """Maps each autograd node to the layer that created it.
 
-    Holding the nodes keeps their Python objects the same, so that a node met twice is recognised.
+    Holding the nodes keeps their Python identity stable, so that a revisited node is recognized.
     """
 
     def __init__(self, indices: Mapping[Tensor, int]) -> None:
-        self.owners: dict[Any, _Record] = {}
+        self.owners: dict[Any, _LayerRecord] = {}
         self._indices = indices
 
-    def claim(self, value: Any, record: _Record) -> None:
-        """All nodes behind `value` that have no owner yet belong to `record`."""
+    def claim(self, value: Any, record: _LayerRecord) -> None:
+        """Assign all unowned autograd nodes reachable from `value` to `record`."""
         stack = [tensor.grad_fn for tensor in tensors_in(value)]
         while stack:
             node = stack.pop()
@@ -95,37 +102,37 @@ class _Graph:
 
 
 class _Tracer:
-    """One traced step. `current` is the layer that is running."""
+    """Traces one training step. `current` is the record of the running layer."""
 
-    def __init__(self, module: nn.Module, costs: OpCosts) -> None:
-        self.records: list[_Record] = []
+    def __init__(self, module: nn.Module, costs: OpCostCache) -> None:
+        self.records: list[_LayerRecord] = []
         self.in_backward = False
         self._costs = costs
         self._module = module
-        self._calls: list[tuple[str, _Record]] = []
+        self._calls: list[tuple[str, _LayerRecord]] = []
         trainable = [p for p in module.parameters() if p.requires_grad]
-        self._graph = _Graph({p: index for index, p in enumerate(trainable)})
-        self._kept = {memory_of(t) for t in (*module.parameters(), *module.buffers())}
-        self.memory = Watch(module, self._held)
-        self.current = self._new("(loss)")
+        self._graph = _AutogradOwners({p: index for index, p in enumerate(trainable)})
+        self._counted_storages = {storage_key(t) for t in (*module.parameters(), *module.buffers())}
+        self.memory = StepMemoryTracker(module, self._record_live_bytes)
+        self.current = self._new_record("(loss)")
 
-    def _new(self, name: str) -> _Record:
-        record = _Record(name)
+    def _new_record(self, name: str) -> _LayerRecord:
+        record = _LayerRecord(name)
         self.records.append(record)
         return record
 
-    def run(self, step: Step, samples: int) -> None:
-        """Forward and backward of one step."""
+    def run(self, step: StepFn, samples: int) -> None:
+        """Trace the forward and backward pass at batch size `samples`."""
         with ExitStack() as stack:
             for name, module in self._module.named_modules():
-                for handle in self._watch(name, module):
+                for handle in self._register_hooks(name, module):
                     stack.callback(handle.remove)
             stack.enter_context(torch.enable_grad())
             stack.enter_context(saved_tensors_hooks(self._pack, lambda tensor: tensor))
             stack.callback(self.memory.close)
             stack.enter_context(self.memory)
-            stack.enter_context(_Operations(self))
-            with _Calls(self):
+            stack.enter_context(_OpTracingMode(self))
+            with _FunctionTracingMode(self):
                 loss = step(self._module, samples)
             self.claim(loss)
             self._enter_backward(loss)
@@ -134,24 +141,24 @@ class _Tracer:
         if loss.numel() != 1 or loss.grad_fn is None:
             raise TaskError(f"a loss is one number that depends on trainable parameters, not {tuple(loss.shape)}")
         self.in_backward = True
-        self.memory.backward_begins()
+        self.memory.begin_backward()
         for node, record in self._graph.owners.items():
             node.register_prehook(lambda _, record=record: setattr(self, "current", record))
         loss.backward()
 
-    def _watch(self, name: str, module: nn.Module) -> Iterator[Any]:
+    def _register_hooks(self, name: str, module: nn.Module) -> Iterator[Any]:
         leaf = next(module.children(), None) is None
 
         def before(_: nn.Module, inputs: Any) -> None:
             self.claim(inputs)
             self._calls.append((name, self.current))
-            self.current = self._new(name if leaf else _between(name))
+            self.current = self._new_record(name if leaf else _functional_layer_name(name))
 
         def after(_: nn.Module, inputs: Any, output: Any) -> None:
             self.claim(output)
             self._calls.pop()
-            # What follows is a stretch of its own: its backward runs before this module's.
-            self.current = self._new(_between(self._calls[-1][0]) if self._calls else "(loss)")
+            # Later operators get a new record, because their backward runs before this module's.
+            self.current = self._new_record(_functional_layer_name(self._calls[-1][0]) if self._calls else "(loss)")
 
         yield module.register_forward_pre_hook(before)
         yield module.register_forward_hook(after)
@@ -159,29 +166,29 @@ class _Tracer:
     def claim(self, value: Any) -> None:
         self._graph.claim(value, self.current)
 
-    def seen(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], out: Any) -> None:
-        work = self._costs(func, args, kwargs, out)
-        if work is not FREE:
-            (self.current.backward if self.in_backward else self.current.forward).add(work)
+    def record_op(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], out: Any) -> None:
+        op_cost = self._costs(func, args, kwargs, out)
+        if op_cost is not ZERO_COST:
+            (self.current.backward if self.in_backward else self.current.forward).add(op_cost)
 
-    def _held(self, nbytes: int) -> None:
+    def _record_live_bytes(self, nbytes: int) -> None:
         (self.current.backward_held if self.in_backward else self.current.forward_held).append(nbytes)
 
     def _pack(self, tensor: Tensor) -> Tensor:
-        """Counts what is kept for backward, once. It is detached, or it would hold its own graph.
+        """Count each storage saved for backward once, and detach the tensor to avoid a reference cycle.
 
-        Weak references are kept, so that the address of a storage that has gone does not come again.
+        Keeping weak references prevents the address of a freed storage from being reused.
         """
         storage = tensor.untyped_storage()
         ref = StorageWeakRef(storage)
-        if ref not in self._kept:
-            self._kept.add(ref)
+        if ref not in self._counted_storages:
+            self._counted_storages.add(ref)
             self.current.activation += storage.nbytes()
         return tensor.detach()
 
 
-class _Operations(DispatchMode):
-    """Sees every operation, below autograd."""
+class _OpTracingMode(DispatchMode):
+    """Reports every operator below autograd to the tracer."""
 
     def __init__(self, tracer: _Tracer) -> None:
         super().__init__()
@@ -189,12 +196,12 @@ class _Operations(DispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        self._tracer.seen(func, args, kwargs or {}, out)
+        self._tracer.record_op(func, args, kwargs or {}, out)
         return out
 
 
-class _Calls(TorchFunctionMode):
-    """Sees every call of a torch function, above autograd, where results have their nodes."""
+class _FunctionTracingMode(TorchFunctionMode):
+    """Reports torch function results above autograd, where they have a `grad_fn`, to the tracer."""
 
     def __init__(self, tracer: _Tracer) -> None:
         super().__init__()
@@ -206,34 +213,36 @@ class _Calls(TorchFunctionMode):
         return out
 
 
-def _between(parent: str) -> str:
+def _functional_layer_name(parent: str) -> str:
     return f"{parent}.(functional)" if parent else "(functional)"
 
 
 def trace_step(
-    module: nn.Module, step: Step, *, name: str, source: str, optimizer: OptimizerFactory | None = None
+    module: nn.Module, step: StepFn, *, name: str, source: str, optimizer: OptimizerFactory | None = None
 ) -> Workload:
-    """The workload of any training step.
+    """Trace an arbitrary training step into a workload.
 
     Args:
-        module: on any device; it is not changed.
-        step: runs the forward pass of the module that it is given, on the meta device, and returns the loss.
-        name, source: of the workload.
-        optimizer: makes an optimizer from parameters, to count the update; SGD with momentum if left out.
+        module: Module on any device. It is not modified.
+        step: Function that runs the forward pass of a meta copy of the module and returns the loss.
+        name, source: Name and source of the workload.
+        optimizer: Function from parameters to the optimizer to trace. Defaults to SGD with momentum.
     """
-    costs, known = OpCosts(), KnownShapes()
+    costs, shape_cache = OpCostCache(), MetaShapeCache()
     traces, memory = [], []
-    for samples in _BATCHES:
-        tracer = _Tracer(on_meta(module), costs)
-        with explained(name), known:
+    for samples in _TRACE_BATCH_SIZES:
+        tracer = _Tracer(copy_to_meta(module), costs)
+        with explain_trace_errors(name), shape_cache:
             tracer.run(step, samples)
         traces.append([record for record in tracer.records if not record.empty])
         memory.append(tracer.memory)
     small, large = traces
     if [record.name for record in small] != [record.name for record in large]:
-        raise TaskError(f"{name}: the model runs other layers on {_BATCHES[0]} samples than on {_BATCHES[1]}")
-    parameters, kernels = _parameters(module), Kernels(_BATCHES)
-    layers = [_layer(*pair, parameters, kernels) for pair in zip(_unique(small), large, strict=True)]
+        raise TaskError(
+            f"{name}: the model runs other layers on {_TRACE_BATCH_SIZES[0]} samples than on {_TRACE_BATCH_SIZES[1]}"
+        )
+    parameters, kernels = _parameters(module), KernelBuilder(_TRACE_BATCH_SIZES)
+    layers = [_fit_layer(*pair, parameters, kernels) for pair in zip(_deduplicate_names(small), large, strict=True)]
     used = {p.index for layer in layers for p in layer.parameters}
     if unused := tuple(p for p in parameters if p.index not in used):
         layers.append(Layer(name=UNUSED, parameters=unused, num_kernels=0, num_backward_kernels=0))
@@ -244,21 +253,21 @@ def trace_step(
         layers=tuple(layers),
         dtype=dtype_key(first.dtype),
         element_size=first.element_size(),
-        memory=memory_shape(memory[0], memory[1], _BATCHES, update=0),
+        memory=fit_step_memory(memory[0], memory[1], _TRACE_BATCH_SIZES, update=0),
     )
     if optimizer is None:
         return workload
-    with known:
-        return _with_update(workload, on_meta(module), optimizer, costs)
+    with shape_cache:
+        return _with_update(workload, copy_to_meta(module), optimizer, costs)
 
 
-def _parameters(module: nn.Module) -> list[Parameter]:
+def _parameters(module: nn.Module) -> list[ParameterSpec]:
     trainable = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
-    return [Parameter(name, tuple(p.shape), index) for index, (name, p) in enumerate(trainable)]
+    return [ParameterSpec(name, tuple(p.shape), index) for index, (name, p) in enumerate(trainable)]
 
 
-def _unique(records: Iterable[_Record]) -> Iterator[_Record]:
-    """The records, a name that comes again followed by "#2", "#3", ..."""
+def _deduplicate_names(records: Iterable[_LayerRecord]) -> Iterator[_LayerRecord]:
+    """Yield the records, appending "#2", "#3", ... to repeated names."""
     times: dict[str, int] = {}
     for record in records:
         count = times[record.name] = times.get(record.name, 0) + 1
@@ -267,11 +276,13 @@ def _unique(records: Iterable[_Record]) -> Iterator[_Record]:
         yield record
 
 
-def _layer(small: _Record, large: _Record, parameters: Sequence[Parameter], kernels: Kernels) -> Layer:
-    forward_fixed_flop, forward_flop = kernels.line(small.forward.flop, large.forward.flop)
-    forward_fixed_bytes, forward_bytes = kernels.line(small.forward.nbytes, large.forward.nbytes)
-    backward_fixed_flop, backward_flop = kernels.line(small.backward.flop, large.backward.flop)
-    backward_fixed_bytes, backward_bytes = kernels.line(small.backward.nbytes, large.backward.nbytes)
+def _fit_layer(
+    small: _LayerRecord, large: _LayerRecord, parameters: Sequence[ParameterSpec], kernels: KernelBuilder
+) -> Layer:
+    forward_fixed_flop, forward_flop = kernels.fit_line(small.forward.flop, large.forward.flop)
+    forward_fixed_bytes, forward_bytes = kernels.fit_line(small.forward.nbytes, large.forward.nbytes)
+    backward_fixed_flop, backward_flop = kernels.fit_line(small.backward.flop, large.backward.flop)
+    backward_fixed_bytes, backward_bytes = kernels.fit_line(small.backward.nbytes, large.backward.nbytes)
     return Layer(
         name=small.name,
         parameters=tuple(parameters[index] for index in sorted(small.parameters)),
@@ -283,26 +294,26 @@ def _layer(small: _Record, large: _Record, parameters: Sequence[Parameter], kern
         backward_fixed_flop=backward_fixed_flop,
         forward_fixed_bytes=forward_fixed_bytes,
         backward_fixed_bytes=backward_fixed_bytes,
-        activation=kernels.line(small.activation, large.activation)[1],
+        activation=kernels.fit_line(small.activation, large.activation)[1],
         num_kernels=small.forward.kernels,
         num_backward_kernels=small.backward.kernels,
-        forward_kernels=kernels.of(small.forward.works, large.forward.works),
-        backward_kernels=kernels.of(small.backward.works, large.backward.works),
-        forward_held=peak(small.forward_held, large.forward_held, _BATCHES),
-        backward_held=peak(small.backward_held, large.backward_held, _BATCHES),
+        forward_kernels=kernels.build(small.forward.op_costs, large.forward.op_costs),
+        backward_kernels=kernels.build(small.backward.op_costs, large.backward.op_costs),
+        forward_held=fit_peak_memory(small.forward_held, large.forward_held, _TRACE_BATCH_SIZES),
+        backward_held=fit_peak_memory(small.backward_held, large.backward_held, _TRACE_BATCH_SIZES),
     )
 
 
-def _with_update(workload: Workload, module: nn.Module, optimizer: OptimizerFactory, costs: OpCosts) -> Workload:
-    """Counts the second update, when the optimizer's state exists."""
+def _with_update(workload: Workload, module: nn.Module, optimizer: OptimizerFactory, costs: OpCostCache) -> Workload:
+    """Add the optimizer's cost to a workload, traced on the second step, when its state exists."""
     parameters = [p for p in module.parameters() if p.requires_grad]
     update = optimizer(parameters)
-    counted = _Sum()
+    counted = _CostTotals()
     for count in (False, True):
         for p in parameters:
             p.grad = torch.empty_like(p)
-        footprint = Footprint()
-        with footprint, _Counter(costs) as counter:
+        tracker = AllocationTracker()
+        with tracker, _CostCounter(costs) as counter:
             update.step()
         counted = counter.total if count else counted
     numel, nbytes = workload.num_parameters, workload.gradient_bytes
@@ -313,17 +324,17 @@ def _with_update(workload: Workload, module: nn.Module, optimizer: OptimizerFact
         update_flop=counted.flop / numel,
         update_traffic=counted.nbytes / nbytes,
         update_kernels=counted.kernels,
-        update_operations=Kernels(_BATCHES).of(counted.works, counted.works),
-        memory=workload.memory and replace(workload.memory, update=footprint.most),
+        update_operations=KernelBuilder(_TRACE_BATCH_SIZES).build(counted.op_costs, counted.op_costs),
+        memory=workload.memory and replace(workload.memory, update=tracker.peak_bytes),
     )
 
 
-class _Counter(DispatchMode):
-    """Adds up the work of all operations inside."""
+class _CostCounter(DispatchMode):
+    """Dispatch mode that sums the costs of all operators."""
 
-    def __init__(self, costs: OpCosts) -> None:
+    def __init__(self, costs: OpCostCache) -> None:
         super().__init__()
-        self.total = _Sum()
+        self.total = _CostTotals()
         self._costs = costs
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -341,94 +352,98 @@ def trace_workload(
     source: str,
     optimizer: OptimizerFactory | None = None,
 ) -> Workload:
-    """The workload of training a module: one forward pass, a loss, one backward pass, one update.
+    """Trace a module's forward pass, loss, backward pass and optimizer step into a workload.
 
-    Args:
-        module: on any device; it is neither run nor changed.
-        example_inputs: what its forward takes, samples first; only shapes and types count.
-        loss_fn: from the module's output (on the meta device) to a scalar.
-        name, source: of the workload.
-        optimizer: makes an optimizer from parameters, to count the update; SGD with momentum if left out.
-
-    Memory: none, whatever the size of the model, when it was built under `torch.device("meta")`.
+    A model of any size needs no memory if it was built under `torch.device("meta")`.
 
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda out: out.sum(), name="linear", source="chosen")
+
+    Args:
+        module: Module on any device. Only a meta copy is run.
+        example_inputs: Arguments of its forward, with the batch along dim 0. Only shapes and dtypes matter.
+        loss_fn: Function from the module's output, on the meta device, to a scalar.
+        name, source: Name and source of the workload.
+        optimizer: Function from parameters to the optimizer to trace. Defaults to SGD with momentum.
     """
 
-    def step(copied: nn.Module, samples: int) -> Tensor:
-        return loss_fn(copied(*(_resized(example, samples) for example in example_inputs)))
+    def step(meta_module: nn.Module, samples: int) -> Tensor:
+        return loss_fn(meta_module(*(_meta_batch(example, samples) for example in example_inputs)))
 
     return trace_step(module, step, name=name, source=source, optimizer=optimizer)
 
 
 def task_workload(task: Task, seed: int = 0) -> Workload:
-    """The workload of a task: its own model, loss and optimizer on a batch like its own, and the parts of `cuts()`."""
-    model = shapes_of(task, seed)
-    example = task.batches(rank=0, num_workers=1, batch=_BATCHES[0], seed=seed).take()
+    """Trace a task's model, loss and optimizer into a workload, with blocks from `split_points()`."""
+    model = build_meta_model(task, seed)
+    example = task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=seed).take()
 
-    def step(copied: nn.Module, samples: int) -> Tensor:
-        inputs, targets = _resized(example.inputs, samples), _resized(example.targets, samples)
-        return task.loss(copied, Batch(inputs, targets, 1.0))
+    def step(meta_module: nn.Module, samples: int) -> Tensor:
+        inputs, targets = _meta_batch(example.inputs, samples), _meta_batch(example.targets, samples)
+        return task.loss(meta_module, Batch(inputs, targets, 1.0))
 
     workload = trace_step(model, step, name=task.name, source=task.source, optimizer=task.optimizer)
-    parts, _ = stage_parts(task, model)
-    splits, sequence = task_splits_and_blocks(task, model)
-    return replace(workload, parts=parts, splits=splits, sequence=sequence)
+    blocks, _ = pipeline_blocks(task, model)
+    tp_pairs, sequence_blocks = task_tp_analysis(task, model)
+    return replace(workload, blocks=blocks, tp_pairs=tp_pairs, sequence_blocks=sequence_blocks)
 
 
-def module_parts(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[Part, ...]:
-    """The blocks of any module, see `geartrain.perf.capture.blocks`; it is neither run nor changed."""
-    copied, samples = on_meta(module), _BATCHES[0]
-    inputs = [_resized(example, samples) for example in example_inputs]
-    with KnownShapes():
-        return parts_by_structure(copied, lambda: copied(*inputs), samples)
+def module_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[Block, ...]:
+    """Return a module's blocks, traced on a meta copy; see `geartrain.perf.capture.blocks`."""
+    meta_module, samples = copy_to_meta(module), _TRACE_BATCH_SIZES[0]
+    inputs = [_meta_batch(example, samples) for example in example_inputs]
+    with MetaShapeCache():
+        return trace_blocks(meta_module, lambda: meta_module(*inputs), samples)
 
 
-SplitsAndBlocks = tuple[tuple[Split, ...], tuple[SequenceBlock, ...]]
+TPAnalysis = tuple[tuple[TPPair, ...], tuple[SequenceBlock, ...]]
 
 
-def module_splits_and_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> SplitsAndBlocks:
-    """What workers of any module can share out; it is not run itself.
+def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> TPAnalysis:
+    """Return a module's TP pairs and sequence-parallel blocks, traced on a meta copy.
 
-    Returns the linear maps that can be split, see `geartrain.perf.capture.tp_analysis`, and the blocks that treat positions of a
-    sequence apart, see `geartrain.perf.capture.sp_analysis`.
+    See `geartrain.perf.capture.tp_analysis` and `geartrain.perf.capture.sp_analysis`.
     """
-    copied = on_meta(module)
-    inputs = [_resized(example, _BATCHES[0]) for example in example_inputs]
-    with KnownShapes():
-        return splits_and_blocks(copied, lambda: copied(*inputs))
+    meta_module = copy_to_meta(module)
+    inputs = [_meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]
+    with MetaShapeCache():
+        return analyze_tensor_parallelism(meta_module, lambda: meta_module(*inputs))
 
 
-def task_splits_and_blocks(task: Task, model: nn.Module) -> SplitsAndBlocks:
-    """The same for the model of a task."""
-    copied, example = on_meta(model), task.batches(rank=0, num_workers=1, batch=_BATCHES[0], seed=0).take()
-    inputs, targets = (_resized(tensor, _BATCHES[0]) for tensor in (example.inputs, example.targets))
-    with KnownShapes():
-        return splits_and_blocks(copied, lambda: task.loss(copied, Batch(inputs, targets, 1.0)))
+def task_tp_analysis(task: Task, model: nn.Module) -> TPAnalysis:
+    """Return the TP pairs and sequence-parallel blocks of a task's model."""
+    meta_module, example = (
+        copy_to_meta(model),
+        task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=0).take(),
+    )
+    inputs, targets = (_meta_batch(tensor, _TRACE_BATCH_SIZES[0]) for tensor in (example.inputs, example.targets))
+    with MetaShapeCache():
+        return analyze_tensor_parallelism(meta_module, lambda: task.loss(meta_module, Batch(inputs, targets, 1.0)))
 
 
-def task_splits(task: Task, model: nn.Module) -> tuple[Split, ...]:
-    """The linear maps alone."""
-    return task_splits_and_blocks(task, model)[0]
+def task_tp_pairs(task: Task, model: nn.Module) -> tuple[TPPair, ...]:
+    """Return the linear layers of a task's model that tensor parallelism can shard."""
+    return task_tp_analysis(task, model)[0]
 
 
-def task_parts(task: Task, model: nn.Module) -> tuple[Part, ...]:
-    """The parts of a task's model that devices of their own can compute, see `geartrain.models.tracing.sequential`; else none.
+def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
+    """Return the blocks of a task's model if they form a chain, and () otherwise.
+
+    See `geartrain.models.tracing.sequential`.
 
     Args:
-        model: of the task; it is neither run nor changed.
+        model: The task's model. Only a meta copy is run.
     """
-    example = task.batches(rank=0, num_workers=1, batch=_BATCHES[0], seed=0).take()
-    return parts_of(task, on_meta(model), _resized(example.inputs, _BATCHES[0]))
+    example = task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=0).take()
+    return sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
 
 
-def stage_parts(task: Task, model: nn.Module) -> tuple[tuple[Part, ...], bool]:
-    """The parts of a task's model, and whether it is no more than these modules one after another."""
-    if parts := task_parts(task, model):
-        return parts, True
-    example = task.batches(rank=0, num_workers=1, batch=_BATCHES[0], seed=0).take()
-    return module_parts(model, [example.inputs]), False
+def pipeline_blocks(task: Task, model: nn.Module) -> tuple[tuple[Block, ...], bool]:
+    """Return the blocks of a task's model, and whether the model merely calls them in sequence."""
+    if blocks := task_blocks(task, model):
+        return blocks, True
+    example = task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=0).take()
+    return module_blocks(model, [example.inputs]), False
 
 
-def _resized(example: Tensor, samples: int) -> Tensor:
+def _meta_batch(example: Tensor, samples: int) -> Tensor:
     return torch.empty((samples, *example.shape[1:]), dtype=example.dtype, device="meta")

@@ -13,11 +13,11 @@ from collections import OrderedDict
 
 from torch import nn
 
-from geartrain.models.tracing.preset import Preset, class_loss, image
+from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
 
 
 def alexnet(num_classes: int = 1000) -> nn.Sequential:
-    """A new model for images (samples, 3, 224, 224); draws its weights from the global generator."""
+    """Build AlexNet for inputs of shape `(batch, 3, 224, 224)`, initialized from the global RNG."""
     features = nn.Sequential(
         *_conv(3, 64, 11, stride=4, padding=2),
         nn.MaxPool2d(3, stride=2),
@@ -46,11 +46,11 @@ def _classifier(num_classes: int) -> nn.Sequential:
 
 
 PRESETS = {
-    "alexnet": Preset(
+    "alexnet": ModelPreset(
         model=alexnet,
-        example=image(),
+        example=example_image(),
         num_parameters=61_100_840,
         source="Krizhevsky 2014, arXiv 1404.5997; one column, 224x224x3 images, 1,000 classes",
-        loss=class_loss,
+        loss=classification_loss,
     ),
 }

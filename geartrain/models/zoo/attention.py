@@ -1,13 +1,12 @@
-"""Self-attention of several heads, the part that all transformers here share.
+"""Multi-head self-attention, shared by the transformer models.
 
-    heads    q, k, v = x Wq, x Wk, x Wv                    split into heads of width / num_heads
-    scores   s = q k' / sqrt(head width)                   -inf where a later place would be seen, if causal
+    heads    q, k, v = x Wq, x Wk, x Wv          split into heads of size hidden_size / num_heads
+    scores   s = q k' / sqrt(head_dim)           -inf at future positions, if causal
     out      (softmax(s) v) Wo
 
-Explicit, it is written out as matrix products, so that every device runs the same operations: what a fused kernel
-would be called and what it keeps for backward differs between devices, and then a table measured on one does not price
-another. Fused, it is one kernel that keeps no scores for backward and moves none; traced, it is the one of CUDA
-devices.
+The explicit variant uses plain matmuls, so every device runs the same operators. Fused kernels differ between devices
+in name and saved tensors, so their timing tables are not portable. The fused variant is one kernel that never
+materializes the scores; it is traced as the CUDA kernel.
 
 Where keys and values have fewer heads than queries, groups of queries share them (grouped-query attention).
 
@@ -25,17 +24,17 @@ from torch.nn import functional as F
 
 
 class SelfAttention(nn.Module):
-    """(samples, length, width) -> the same.
+    """Multi-head self-attention with input and output of shape `(batch, seq_len, hidden_size)`.
 
     Args:
-        width: of a token's vector; a multiple of `num_heads`.
-        num_heads: heads.
-        length: longest sequence if every place sees only itself and earlier ones; None if all places see all.
-        dropout: of the attention weights.
-        bias: whether the four linear maps have one.
-        turn: applied to queries and keys of shape (samples, heads, length, head width), e.g. a rotary embedding.
-        num_groups: heads of keys and values; as many as queries have if left out.
-        fused: one kernel for scores, softmax and sum.
+        hidden_size: Size of the hidden states, a multiple of `num_heads`.
+        num_heads: Number of query heads.
+        seq_len: Maximum sequence length for causal attention, or None for bidirectional attention.
+        dropout: Dropout probability of the attention weights.
+        bias: Whether the four linear layers have biases.
+        rotary: Module, such as RoPE, applied to queries and keys of shape `(batch, heads, seq_len, head_dim)`.
+        num_kv_heads: Number of key and value heads. Defaults to `num_heads`.
+        fused: Whether to use a fused attention kernel.
     """
 
     mask: Tensor | None
@@ -48,7 +47,7 @@ class SelfAttention(nn.Module):
         seq_len: int | None = None,
         dropout: float = 0.0,
         bias: bool = True,
-        turn: nn.Module | None = None,
+        rotary: nn.Module | None = None,
         num_kv_heads: int | None = None,
         fused: bool = False,
     ) -> None:
@@ -58,24 +57,24 @@ class SelfAttention(nn.Module):
             num_kv_heads or num_heads,
             hidden_size // num_heads,
         )
-        self.dropout, self.turn, self.fused, self.causal = dropout, turn, fused, seq_len is not None
+        self.dropout, self.turn, self.fused, self.causal = dropout, rotary, fused, seq_len is not None
         intermediate_size = hidden_size // num_heads * self.num_kv_heads
         self.query = nn.Linear(hidden_size, hidden_size, bias=bias)
         self.key = nn.Linear(hidden_size, intermediate_size, bias=bias)
         self.value = nn.Linear(hidden_size, intermediate_size, bias=bias)
         self.out = nn.Linear(hidden_size, hidden_size, bias=bias)
-        later = None if seq_len is None or fused else torch.ones(seq_len, seq_len, dtype=torch.bool).triu(1)
-        self.register_buffer("mask", later, persistent=False)
+        causal_mask = None if seq_len is None or fused else torch.ones(seq_len, seq_len, dtype=torch.bool).triu(1)
+        self.register_buffer("mask", causal_mask, persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        # By the width of a head: with tensor parallelism a worker has some of them.
-        q, k, v = (_heads(part(x), self.head_dim) for part in (self.query, self.key, self.value))
+        # Split by head size, not head count: under tensor parallelism a rank has only some heads.
+        q, k, v = (_split_heads(part(x), self.head_dim) for part in (self.query, self.key, self.value))
         if self.turn is not None:
             q, k = self.turn(q), self.turn(k)
         if self.num_kv_heads != self.num_heads:
             k, v = (part.repeat_interleave(self.num_heads // self.num_kv_heads, dim=1) for part in (k, v))
-        seen = self._fused(q, k, v) if self.fused else self._explicit(q, k, v)
-        out: Tensor = self.out(seen.transpose(1, 2).flatten(2))
+        attended = self._fused(q, k, v) if self.fused else self._explicit(q, k, v)
+        out: Tensor = self.out(attended.transpose(1, 2).flatten(2))
         return out
 
     def _explicit(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
@@ -87,10 +86,10 @@ class SelfAttention(nn.Module):
 
     def _fused(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         dropout = self.dropout if self.training else 0.0
-        seen: Tensor = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout, is_causal=self.causal)
-        return seen
+        attended: Tensor = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout, is_causal=self.causal)
+        return attended
 
 
-def _heads(x: Tensor, hidden_size: int) -> Tensor:
+def _split_heads(x: Tensor, hidden_size: int) -> Tensor:
     heads: Tensor = x.unflatten(-1, (-1, hidden_size)).transpose(1, 2)
     return heads

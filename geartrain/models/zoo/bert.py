@@ -1,14 +1,14 @@
-"""BERT, uncased: encoder-only transformer, normalisation after each part, pooler of the first token.
+"""Uncased BERT: a post-norm, encoder-only transformer with a pooler on the first token.
 
-    x = norm(word(t) + place(0..T-1) + segment(0))
-    x = norm(x + attention(x));   x = norm(x + W2 gelu(W1 x))        `depth` times
+    x = norm(word(t) + position(0..T-1) + segment(0))
+    x = norm(x + attention(x));   x = norm(x + W2 gelu(W1 x))        `num_layers` times
     pooled = tanh(W x_0)
 
 The base and large models have 109,482,240 and 335,141,888 parameters with the pooler and without any head. The step is
 that of fine-tuning: the loss looks at the pooled vector alone.
 
 Source: Devlin, Chang, Lee, Toutanova: BERT (2018, arXiv 1810.04805, section 3 and appendix A.2; vocabulary of 30,522).
-Differs from the paper: the classifier of fine-tuning, a few thousand numbers, is left out.
+Differs from the paper: the fine-tuning classifier, a few thousand parameters, is omitted.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import TEXT_SETTINGS, Preset, class_loss, tokens
+from geartrain.models.tracing.preset import TEXT_OPTIONS, ModelPreset, classification_loss, example_tokens
 from geartrain.models.zoo.attention import SelfAttention
 
 _DROPOUT = 0.1
 _EPSILON = 1e-12
 
 
-class Embedding(nn.Module):
-    """int64 (samples, length) of one text -> (samples, length, width)."""
+class BertEmbedding(nn.Module):
+    """Embeds single-segment token ids `(batch, seq_len)` as `(batch, seq_len, hidden_size)`."""
 
     def __init__(self, hidden_size: int, vocab_size: int, seq_len: int) -> None:
         super().__init__()
@@ -38,14 +38,14 @@ class Embedding(nn.Module):
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
-        embedded = self.word(tokens) + self.place(places) + self.segment(torch.zeros_like(tokens))
+        positions = torch.arange(tokens.shape[1], device=tokens.device)
+        embedded = self.word(tokens) + self.place(positions) + self.segment(torch.zeros_like(tokens))
         out: Tensor = self.dropout(self.norm(embedded))
         return out
 
 
-class Block(nn.Module):
-    """Attention and two linear maps, each added to its input and normalised after."""
+class BertBlock(nn.Module):
+    """A post-norm transformer block: attention and an MLP, each with a residual connection."""
 
     def __init__(self, hidden_size: int, num_heads: int, fused: bool) -> None:
         super().__init__()
@@ -63,8 +63,8 @@ class Block(nn.Module):
         return out
 
 
-class Pooler(nn.Module):
-    """(samples, length, width) -> (samples, width), from the first token."""
+class BertPooler(nn.Module):
+    """Pools `(batch, seq_len, hidden_size)` to `(batch, hidden_size)` from the first token."""
 
     def __init__(self, hidden_size: int) -> None:
         super().__init__()
@@ -78,15 +78,15 @@ class Pooler(nn.Module):
 def bert(
     hidden_size: int, num_layers: int, num_heads: int, vocab_size: int = 30_522, seq_len: int = 512, fused: bool = False
 ) -> nn.Sequential:
-    """A new model from int64 (samples, at most `length`) to pooled vectors (samples, width).
+    """Build BERT, which maps up to `seq_len` token ids per sample to `(batch, hidden_size)`.
 
-    Draws its weights from the global generator, as torch's layers do.
+    Weights use PyTorch's default initialization and the global RNG.
     """
     return nn.Sequential(
         OrderedDict(
-            embedding=Embedding(hidden_size, vocab_size, seq_len),
-            **{f"block{index}": Block(hidden_size, num_heads, fused) for index in range(num_layers)},
-            pooler=Pooler(hidden_size),
+            embedding=BertEmbedding(hidden_size, vocab_size, seq_len),
+            **{f"block{index}": BertBlock(hidden_size, num_heads, fused) for index in range(num_layers)},
+            pooler=BertPooler(hidden_size),
         )
     )
 
@@ -100,24 +100,24 @@ def bert_preset(
     *,
     vocab_size: int = 30_522,
     seq_len: int,
-) -> Preset:
-    """The preset of a size on texts of `length`, under AdamW; a text of more than 512 tokens gives it more places."""
+) -> ModelPreset:
+    """Return a BERT preset with AdamW. Sequences over 512 tokens extend the position embeddings."""
 
     def model(seq_len: int = seq_len, attention: str = "explicit") -> nn.Sequential:
         return bert(hidden_size, num_layers, num_heads, vocab_size, max(seq_len, 512), attention == "fused")
 
-    return Preset(
+    return ModelPreset(
         model=model,
-        example=tokens,
+        example=example_tokens,
         num_parameters=num_parameters,
         source=source,
-        loss=class_loss,
+        loss=classification_loss,
         optimizer=adamw,
-        settings={"seq_len": seq_len, **TEXT_SETTINGS},
+        options={"seq_len": seq_len, **TEXT_OPTIONS},
     )
 
 
-def _preset(hidden_size: int, num_layers: int, num_heads: int, num_parameters: int, seq_len: int) -> Preset:
+def _preset(hidden_size: int, num_layers: int, num_heads: int, num_parameters: int, seq_len: int) -> ModelPreset:
     source = f"Devlin et al. 2018, arXiv 1810.04805; uncased, with pooler; fine-tuning, {seq_len} tokens, AdamW"
     return bert_preset(hidden_size, num_layers, num_heads, num_parameters, source, seq_len=seq_len)
 

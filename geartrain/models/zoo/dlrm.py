@@ -1,13 +1,12 @@
-"""DLRM: recommendation from dense features and many tables of vectors, of which each sample looks up a few.
+"""DLRM: a recommendation model with dense features and many embedding tables.
 
-    d = bottom(dense)                          linear maps and relu, the last as wide as a table's vectors
+    d = bottom(dense)                          ReLU MLP whose output has the embedding dimension
     e_t = sum of the looked-up rows of table t
-    z = all products <u, v> of two different ones of d, e_1, ..., e_T
-    score = top(d, z)                          linear maps and relu, the last to one number
+    z = all pairwise dot products of d, e_1, ..., e_T
+    logit = top(d, z)                          ReLU MLP with one output
 
-Tables are most of the parameters and next to none of the arithmetic. Which rows are looked up decides how often a cache
-has them: setting `skew` is the exponent of Zipf's law, by which row i comes with a probability in proportion to
-i^-skew.
+The tables hold most of the parameters but need almost no arithmetic. Their cache hit rate depends on the option `skew`,
+a Zipf exponent: row i is looked up with probability proportional to i^-skew.
 
 Source: Naumov et al.: Deep learning recommendation model (2019, arXiv 1906.00091, section 2); sizes of `dlrm` and
 `dlrm-ddp`: Lin et al., universal performance modeling of recommendation (2024, arXiv 2404.12674; its code); of
@@ -26,7 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.tracing.preset import SKEW, Preset
+from geartrain.models.tracing.preset import SKEW, ModelPreset
 
 _CRITEO_ROWS = (
     *(39_884_406, 39_043, 17_289, 7_420, 20_263, 3, 7_120, 1_543, 63, 38_532_951, 2_953_546, 403_346, 10),
@@ -36,13 +35,13 @@ _CRITEO_ROWS = (
 
 @dataclass(frozen=True, kw_only=True)
 class DLRMSize:
-    """The shape of a model.
+    """The dimensions of a DLRM model.
 
     Attributes:
-        bottom: widths, from that of the dense features to that of a table's vectors.
-        rows: of each table.
-        top: widths of the maps after the products, the last 1.
-        lookups: rows that a sample looks up in each table.
+        bottom: Layer sizes of the bottom MLP, from the dense features to the embedding dimension.
+        rows: Number of rows of each embedding table.
+        top: Layer sizes of the top MLP, ending in 1.
+        lookups: Lookups per sample and table.
     """
 
     bottom: tuple[int, ...]
@@ -51,22 +50,22 @@ class DLRMSize:
     lookups: int
 
 
-def _maps(widths: Sequence[int], last: nn.Module) -> nn.Sequential:
-    parts: list[nn.Module] = []
+def _mlp(widths: Sequence[int], last: nn.Module) -> nn.Sequential:
+    layers: list[nn.Module] = []
     for inputs, outputs in itertools.pairwise(widths):
-        parts += [nn.Linear(inputs, outputs), nn.ReLU()]
-    return nn.Sequential(*parts[:-1], last)
+        layers += [nn.Linear(inputs, outputs), nn.ReLU()]
+    return nn.Sequential(*layers[:-1], last)
 
 
-class Products(nn.Module):
-    """(samples, n, width) -> (samples, n (n - 1) / 2), the product of each pair."""
+class DotInteraction(nn.Module):
+    """Computes pairwise dot products: `(batch, n, dim)` to `(batch, n (n - 1) / 2)`."""
 
     pairs: Tensor
 
     def __init__(self, count: int) -> None:
         super().__init__()
-        below = [row * count + column for row in range(count) for column in range(row)]
-        self.register_buffer("pairs", torch.tensor(below), persistent=False)
+        lower_triangle = [row * count + column for row in range(count) for column in range(row)]
+        self.register_buffer("pairs", torch.tensor(lower_triangle), persistent=False)
 
     def forward(self, vectors: Tensor) -> Tensor:
         products = vectors @ vectors.transpose(1, 2)
@@ -74,21 +73,21 @@ class Products(nn.Module):
 
 
 class DLRM(nn.Module):
-    """dense (samples, features) and int64 (samples, tables, lookups) -> (samples, 1), the logit of a click."""
+    """Maps dense `(batch, features)` and int64 `(batch, tables, lookups)` to click logits `(batch, 1)`."""
 
     def __init__(self, size: DLRMSize) -> None:
         super().__init__()
-        width, count = size.bottom[-1], len(size.rows) + 1
-        self.bottom = _maps(size.bottom, nn.ReLU())
-        self.tables = nn.ModuleList(nn.EmbeddingBag(rows, width, mode="sum") for rows in size.rows)
-        self.products = Products(count)
-        self.top = _maps((width + count * (count - 1) // 2, *size.top), nn.Identity())
+        embedding_dim, count = size.bottom[-1], len(size.rows) + 1
+        self.bottom = _mlp(size.bottom, nn.ReLU())
+        self.tables = nn.ModuleList(nn.EmbeddingBag(rows, embedding_dim, mode="sum") for rows in size.rows)
+        self.products = DotInteraction(count)
+        self.top = _mlp((embedding_dim + count * (count - 1) // 2, *size.top), nn.Identity())
 
     def forward(self, dense: Tensor, indices: Tensor) -> Tensor:
-        first = self.bottom(dense)
-        looked_up = [table(indices[:, at]) for at, table in enumerate(self.tables)]
-        products = self.products(torch.stack([first, *looked_up], dim=1))
-        logit: Tensor = self.top(torch.cat([first, products], dim=1))
+        dense_embedding = self.bottom(dense)
+        embeddings = [table(indices[:, index]) for index, table in enumerate(self.tables)]
+        products = self.products(torch.stack([dense_embedding, *embeddings], dim=1))
+        logit: Tensor = self.top(torch.cat([dense_embedding, products], dim=1))
         return logit
 
 
@@ -96,7 +95,7 @@ def _click_loss(logits: Tensor) -> Tensor:
     return F.binary_cross_entropy_with_logits(logits, torch.empty_like(logits))
 
 
-def _preset(size: DLRMSize, num_parameters: int, source: str) -> Preset:
+def _preset(size: DLRMSize, num_parameters: int, source: str) -> ModelPreset:
     def model(lookups: int) -> DLRM:
         return DLRM(replace(size, lookups=lookups))
 
@@ -104,13 +103,13 @@ def _preset(size: DLRMSize, num_parameters: int, source: str) -> Preset:
         indices = torch.empty(1, len(size.rows), lookups, dtype=torch.long)
         return torch.empty(1, size.bottom[0]), indices
 
-    return Preset(
+    return ModelPreset(
         model=model,
         example=example,
         num_parameters=num_parameters,
         source=source,
         loss=_click_loss,
-        settings={"lookups": size.lookups, SKEW: 0.0},
+        options={"lookups": size.lookups, SKEW: 0.0},
     )
 
 

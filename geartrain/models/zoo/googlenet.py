@@ -15,7 +15,7 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.preset import Preset, class_loss, image
+from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
 
 _Sizes = tuple[int, int, int, int, int, int]
 
@@ -45,7 +45,7 @@ def _halve() -> nn.MaxPool2d:
 
 
 class Inception(nn.Module):
-    """Four paths over the same input, joined along the channels; `sizes` is a row of the table."""
+    """Four parallel branches concatenated along the channels. `sizes` is a row of the paper's table 1."""
 
     def __init__(self, inputs: int, sizes: _Sizes) -> None:
         super().__init__()
@@ -60,8 +60,8 @@ class Inception(nn.Module):
 
 
 def googlenet(num_classes: int = 1000) -> nn.Sequential:
-    """A new model for images (samples, 3, 224, 224); draws its weights from the global generator."""
-    parts: OrderedDict[str, nn.Module] = OrderedDict(
+    """Build GoogLeNet for inputs of shape `(batch, 3, 224, 224)`, initialized from the global RNG."""
+    layers: OrderedDict[str, nn.Module] = OrderedDict(
         conv1=_conv(3, 64, 7, stride=2),
         pool1=_halve(),
         lrn1=nn.LocalResponseNorm(5),
@@ -73,21 +73,21 @@ def googlenet(num_classes: int = 1000) -> nn.Sequential:
     channels = 192
     for name, sizes in _BLOCKS:
         if sizes is None:
-            parts[name] = _halve()
+            layers[name] = _halve()
         else:
-            parts[f"inception{name}"] = Inception(channels, sizes)
+            layers[f"inception{name}"] = Inception(channels, sizes)
             channels = sizes[0] + sizes[2] + sizes[4] + sizes[5]
-    parts |= OrderedDict(mean=nn.AdaptiveAvgPool2d(1), flatten=nn.Flatten(), dropout=nn.Dropout(0.4))
-    parts["fc"] = nn.Linear(channels, num_classes)
-    return nn.Sequential(parts)
+    layers |= OrderedDict(mean=nn.AdaptiveAvgPool2d(1), flatten=nn.Flatten(), dropout=nn.Dropout(0.4))
+    layers["fc"] = nn.Linear(channels, num_classes)
+    return nn.Sequential(layers)
 
 
 PRESETS = {
-    "googlenet": Preset(
+    "googlenet": ModelPreset(
         model=googlenet,
-        example=image(),
+        example=example_image(),
         num_parameters=6_998_552,
         source="Szegedy et al. 2014, arXiv 1409.4842, table 1; no auxiliary heads, 224x224x3 images, 1,000 classes",
-        loss=class_loss,
+        loss=classification_loss,
     ),
 }

@@ -1,14 +1,14 @@
-"""GPT-2: decoder-only transformer, normalisation before each part, learned places.
+"""GPT-2: a pre-norm, decoder-only transformer with learned position embeddings.
 
-    x = token(t) + place(0..T-1)
-    x = x + attention(norm(x));   x = x + W2 gelu(W1 norm(x))        `depth` times
-    scores = norm(x) E                                               E: the token embedding when tied, else its own
+    x = token(t) + position(0..T-1)
+    x = x + attention(norm(x));   x = x + W2 gelu(W1 norm(x))        `num_layers` times
+    logits = norm(x) E                                               E: the LM head, optionally tied
 
 The small, medium and XL models have 124,439,808, 354,823,168 and 1,557,611,200 parameters with a tied head.
 
 Source: Radford, Wu, Child, Luan, Amodei, Sutskever: Language models are unsupervised multitask learners (2019, section
 2.3 and table 2; vocabulary of 50,257, context of 1,024). Differs from the released weights: queries, keys and values
-are three linear maps instead of one of three times the width, which is the same arithmetic.
+use three linear layers instead of a fused one, which is the same arithmetic.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import TEXT_SETTINGS, Preset, class_loss, tokens
+from geartrain.models.tracing.preset import TEXT_OPTIONS, ModelPreset, classification_loss, example_tokens
 from geartrain.models.zoo.attention import SelfAttention
 
 
 @dataclass(frozen=True, kw_only=True)
 class GPT2Size:
-    """The shape of a model; `tied` when the head is the token embedding, `fused` when attention is one kernel."""
+    """The dimensions of a GPT-2 model. `fused` selects the fused attention kernel."""
 
     hidden_size: int
     num_layers: int
@@ -38,8 +38,8 @@ class GPT2Size:
     fused: bool = False
 
 
-class Embedding(nn.Module):
-    """int64 (samples, length) -> (samples, length, width)."""
+class GPT2Embedding(nn.Module):
+    """Embeds token ids `(batch, seq_len)` and their positions as `(batch, seq_len, hidden_size)`."""
 
     def __init__(self, size: GPT2Size) -> None:
         super().__init__()
@@ -48,13 +48,13 @@ class Embedding(nn.Module):
         self.dropout = nn.Dropout(size.dropout)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
-        out: Tensor = self.dropout(self.token(tokens) + self.place(places))
+        positions = torch.arange(tokens.shape[1], device=tokens.device)
+        out: Tensor = self.dropout(self.token(tokens) + self.place(positions))
         return out
 
 
-class Block(nn.Module):
-    """Attention and two linear maps, each normalised before and added to its input."""
+class GPT2Block(nn.Module):
+    """A pre-norm transformer block: attention and an MLP, each with a residual connection."""
 
     def __init__(self, size: GPT2Size) -> None:
         super().__init__()
@@ -76,17 +76,17 @@ class Block(nn.Module):
 
 
 def gpt2(size: GPT2Size) -> nn.Sequential:
-    """A new model from int64 (samples, length) to scores (samples, length, vocabulary).
+    """Build GPT-2, which maps token ids `(batch, seq_len)` to logits `(batch, seq_len, vocab_size)`.
 
-    Draws its weights from the global generator: normal with deviation 0.02, less for what is added to the residual.
+    Weights are drawn from the global RNG: normal with standard deviation 0.02, scaled down for residual projections.
     """
-    embedding, head = Embedding(size), nn.Linear(size.hidden_size, size.vocab_size, bias=False)
+    embedding, head = GPT2Embedding(size), nn.Linear(size.hidden_size, size.vocab_size, bias=False)
     if size.tie_embeddings:
         head.weight = embedding.token.weight
     model = nn.Sequential(
         OrderedDict(
             embedding=embedding,
-            **{f"block{index}": Block(size) for index in range(size.num_layers)},
+            **{f"block{index}": GPT2Block(size) for index in range(size.num_layers)},
             norm=nn.LayerNorm(size.hidden_size),
             head=head,
         )
@@ -95,30 +95,30 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
         if name.endswith("bias"):
             nn.init.zeros_(parameter)
         elif parameter.dim() == 2:
-            added = name.endswith(("narrow.weight", "attention.out.weight"))
-            nn.init.normal_(parameter, std=0.02 / (2 * size.num_layers) ** 0.5 if added else 0.02)
+            is_residual_projection = name.endswith(("narrow.weight", "attention.out.weight"))
+            nn.init.normal_(parameter, std=0.02 / (2 * size.num_layers) ** 0.5 if is_residual_projection else 0.02)
     return model
 
 
-def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> Preset:
-    """The preset of a size of GPT-2 or of a model like it, under AdamW; longer texts than its own add places."""
+def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> ModelPreset:
+    """Return a GPT-style preset with AdamW. Longer sequences extend the position embeddings."""
 
     def model(seq_len: int = size.seq_len, attention: str = "explicit") -> nn.Sequential:
         return gpt2(replace(size, seq_len=max(seq_len, size.seq_len), fused=attention == "fused"))
 
-    return Preset(
+    return ModelPreset(
         model=model,
-        example=tokens,
+        example=example_tokens,
         num_parameters=num_parameters,
         source=source,
-        loss=class_loss,
+        loss=classification_loss,
         optimizer=adamw,
-        settings={"seq_len": size.seq_len, **TEXT_SETTINGS},
+        options={"seq_len": size.seq_len, **TEXT_OPTIONS},
     )
 
 
-def _preset(size: GPT2Size, num_parameters: int, which: str) -> Preset:
-    return gpt_preset(size, num_parameters, f"Radford et al. 2019, table 2 ({which}); 1,024 tokens, tied head, AdamW")
+def _preset(size: GPT2Size, num_parameters: int, variant: str) -> ModelPreset:
+    return gpt_preset(size, num_parameters, f"Radford et al. 2019, table 2 ({variant}); 1,024 tokens, tied head, AdamW")
 
 
 PRESETS = {

@@ -1,21 +1,21 @@
-"""Models like GPT-3: GPT-2 wider and deeper, 2,048 places.
+"""GPT-3-style models: wider and deeper GPT-2 with a context of 2,048 tokens.
 
-A model of depth d and width w has d (12 w^2 + 13 w) parameters in its blocks, and (50,257 + 2,048 + 2) w beside them.
+With d layers and hidden size w, the blocks have d (12 w^2 + 13 w) parameters and the rest (50,257 + 2,048 + 2) w.
 
 Source: Brown et al.: Language models are few-shot learners (2020, arXiv 2005.14165, table 2.1). Differs from the
-paper: all attention is dense, where every other layer of the paper's looks at a band of places only; no dropout.
+paper: all attention is dense, whereas the paper alternates dense and banded layers; no dropout.
 """
 
 from __future__ import annotations
 
-from geartrain.models.tracing.preset import Preset
+from geartrain.models.tracing.preset import ModelPreset
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt_preset
 
 
-def _preset(which: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> Preset:
+def _preset(variant: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> ModelPreset:
     size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
     source = (
-        f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({which}); dense attention, 2,048 tokens, tied head, AdamW"
+        f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({variant}); dense attention, 2,048 tokens, tied head, AdamW"
     )
     return gpt_preset(size, num_parameters, source)
 

@@ -16,15 +16,15 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.preset import Preset, class_loss, image
+from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
 
 _Kernel = int | tuple[int, int]
-# A convolution's kernel and channels, padded to keep the size; or also its stride, then without padding. Or a module.
-_Step = tuple[_Kernel, int] | tuple[_Kernel, int, int] | nn.Module
+# (kernel, channels) for a convolution with "same" padding, (kernel, channels, stride) for an unpadded one, or a module.
+_BranchLayer = tuple[_Kernel, int] | tuple[_Kernel, int, int] | nn.Module
 
 
-class Joined(nn.Module):
-    """Paths over the same input, joined along the channels."""
+class ConcatBranches(nn.Module):
+    """Runs parallel branches on one input and concatenates their outputs along the channels."""
 
     def __init__(self, *paths: nn.Module) -> None:
         super().__init__()
@@ -40,80 +40,80 @@ def _conv(inputs: int, kernel: _Kernel, outputs: int, stride: int | None = None)
     return nn.Sequential(conv, nn.BatchNorm2d(outputs, eps=0.001), nn.ReLU(inplace=True))
 
 
-def _path(inputs: int, *steps: _Step) -> nn.Sequential:
-    parts: list[nn.Module] = []
+def _path(inputs: int, *steps: _BranchLayer) -> nn.Sequential:
+    layers: list[nn.Module] = []
     for step in steps:
         if isinstance(step, nn.Module):
-            parts.append(step)
+            layers.append(step)
         else:
-            parts.append(_conv(inputs, *step))
+            layers.append(_conv(inputs, *step))
             inputs = step[1]
-    return nn.Sequential(*parts)
+    return nn.Sequential(*layers)
 
 
-def _block(inputs: int, *paths: list[_Step]) -> Joined:
-    return Joined(*(_path(inputs, *steps) for steps in paths))
+def _block(inputs: int, *paths: list[_BranchLayer]) -> ConcatBranches:
+    return ConcatBranches(*(_path(inputs, *steps) for steps in paths))
 
 
 def _halve() -> nn.MaxPool2d:
     return nn.MaxPool2d(3, stride=2)
 
 
-def _mean() -> nn.AvgPool2d:
+def _avg_pool() -> nn.AvgPool2d:
     return nn.AvgPool2d(3, stride=1, padding=1)
 
 
-def _a(inputs: int, pool: int) -> Joined:
-    """Figure 5, on 35x35."""
-    return _block(inputs, [(1, 64)], [(1, 48), (5, 64)], [(1, 64), (3, 96), (3, 96)], [_mean(), (1, pool)])
+def _inception_a(inputs: int, pool: int) -> ConcatBranches:
+    """Build the Inception block for 35x35 feature maps (figure 5)."""
+    return _block(inputs, [(1, 64)], [(1, 48), (5, 64)], [(1, 64), (3, 96), (3, 96)], [_avg_pool(), (1, pool)])
 
 
-def _b(inputs: int) -> Joined:
-    """Figure 10, from 35x35 to 17x17."""
+def _inception_b(inputs: int) -> ConcatBranches:
+    """Build the reduction block from 35x35 to 17x17 (figure 10)."""
     return _block(inputs, [(3, 384, 2)], [(1, 64), (3, 96), (3, 96, 2)], [_halve()])
 
 
-def _c(inputs: int, width: int) -> Joined:
-    """Figure 6, on 17x17."""
+def _inception_c(inputs: int, width: int) -> ConcatBranches:
+    """Build the Inception block for 17x17 feature maps (figure 6)."""
     return _block(
         inputs,
         [(1, 192)],
         [(1, width), ((1, 7), width), ((7, 1), 192)],
         [(1, width), ((7, 1), width), ((1, 7), width), ((7, 1), width), ((1, 7), 192)],
-        [_mean(), (1, 192)],
+        [_avg_pool(), (1, 192)],
     )
 
 
-def _d(inputs: int) -> Joined:
-    """Figure 10 with a long path, from 17x17 to 8x8."""
+def _inception_d(inputs: int) -> ConcatBranches:
+    """Build the reduction block from 17x17 to 8x8 (figure 10, with a longer branch)."""
     return _block(inputs, [(1, 192), (3, 320, 2)], [(1, 192), ((1, 7), 192), ((7, 1), 192), (3, 192, 2)], [_halve()])
 
 
-def _e(inputs: int) -> Joined:
-    """Figure 7, on 8x8."""
-    return _block(inputs, [(1, 320)], [(1, 384), _fork()], [(1, 448), (3, 384), _fork()], [_mean(), (1, 192)])
+def _inception_e(inputs: int) -> ConcatBranches:
+    """Build the Inception block for 8x8 feature maps (figure 7)."""
+    return _block(inputs, [(1, 320)], [(1, 384), _fork()], [(1, 448), (3, 384), _fork()], [_avg_pool(), (1, 192)])
 
 
-def _fork() -> Joined:
+def _fork() -> ConcatBranches:
     return _block(384, [((1, 3), 384)], [((3, 1), 384)])
 
 
 def inception_v3(num_classes: int = 1000) -> nn.Sequential:
-    """A new model for images (samples, 3, 299, 299); draws its weights from the global generator."""
+    """Build Inception v3 for inputs of shape `(batch, 3, 299, 299)`, initialized from the global RNG."""
     return nn.Sequential(
         OrderedDict(
             stem=_path(3, (3, 32, 2), (3, 32, 1), (3, 64), _halve(), (1, 80), (3, 192, 1), _halve()),
-            mixed5b=_a(192, 32),
-            mixed5c=_a(256, 64),
-            mixed5d=_a(288, 64),
-            mixed6a=_b(288),
-            mixed6b=_c(768, 128),
-            mixed6c=_c(768, 160),
-            mixed6d=_c(768, 160),
-            mixed6e=_c(768, 192),
-            mixed7a=_d(768),
-            mixed7b=_e(1280),
-            mixed7c=_e(2048),
+            mixed5b=_inception_a(192, 32),
+            mixed5c=_inception_a(256, 64),
+            mixed5d=_inception_a(288, 64),
+            mixed6a=_inception_b(288),
+            mixed6b=_inception_c(768, 128),
+            mixed6c=_inception_c(768, 160),
+            mixed6d=_inception_c(768, 160),
+            mixed6e=_inception_c(768, 192),
+            mixed7a=_inception_d(768),
+            mixed7b=_inception_e(1280),
+            mixed7c=_inception_e(2048),
             mean=nn.AdaptiveAvgPool2d(1),
             flatten=nn.Flatten(),
             dropout=nn.Dropout(0.5),
@@ -123,11 +123,11 @@ def inception_v3(num_classes: int = 1000) -> nn.Sequential:
 
 
 PRESETS = {
-    "inception-v3": Preset(
+    "inception-v3": ModelPreset(
         model=inception_v3,
-        example=image(299),
+        example=example_image(299),
         num_parameters=23_834_568,
         source="Szegedy et al. 2015, arXiv 1512.00567; no auxiliary head, 299x299x3 images, 1,000 classes",
-        loss=class_loss,
+        loss=classification_loss,
     ),
 }

@@ -1,20 +1,19 @@
-"""Models like Llama: decoder-only transformer, root-mean-square norms, turned places, gated linear maps, no biases.
+"""Llama-style models: decoder-only transformers with RMSNorm, RoPE, gated MLPs and no biases.
 
-    x = x + attention(norm(x))                    queries and keys turned by their place
-    x = x + W2 (silu(W1 norm(x)) * W3 norm(x))    `depth` times
-    scores = norm(x) E                            E is not the token embedding
+    x = x + attention(norm(x))                    with RoPE on queries and keys
+    x = x + W2 (silu(W1 norm(x)) * W3 norm(x))    `num_layers` times
+    logits = norm(x) E                            E is not tied to the token embedding
 
-    turning: the pair (x_i, x_(i + d/2)) of a head of width d, at place p, by the angle p * 10000^(-2i/d)
+RoPE rotates the pair (x_i, x_(i + d/2)) of a head of size d at position p by the angle p * 10000^(-2i/d).
 
-The first 7B has 6,738,415,616 parameters: width 4,096, 32 heads, 11,008 between the gated maps, vocabulary of 32,000.
-Llama 2 has the same shape at 7B, 13,015,864,320 and 68,976,648,192 parameters beyond that, and eight heads of keys and
-values at 70B.
+The original 7B has 6,738,415,616 parameters: hidden size 4,096, 32 heads, intermediate size 11,008 and a vocabulary of
+32,000. Llama 2 7B has the same shape. Its 13B and 70B have 13,015,864,320 and 68,976,648,192 parameters, the latter
+with eight key-value heads.
 
 Source: Touvron et al.: LLaMA (2023, arXiv 2302.13971, section 2.2 and table 2; 2,048 tokens), and Llama 2 (2023, arXiv
-2307.09288, section 2.2 and table 1; 4,096 tokens; 13,824 and 28,672 between the gated maps: the released models).
-Llama 3 70B: Grattafiori et al. 2024, arXiv 2407.21783, table 3.
-Turning: Su et al. 2021, arXiv 2104.09864. Differs from the papers: fp32 throughout unless another type is asked for,
-attention as matrix products that keep their weights unless fused, and for Llama 3 the base of the angles.
+2307.09288, section 2.2 and table 1; 4,096 tokens; intermediate sizes 13,824 and 28,672 from the released models). Llama
+3 70B: Grattafiori et al. 2024, arXiv 2407.21783, table 3. RoPE: Su et al. 2021, arXiv 2104.09864. Differs from the
+papers: fp32 by default, attention that saves its weights for backward unless fused, and the RoPE base of Llama 3.
 """
 
 from __future__ import annotations
@@ -27,24 +26,24 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import TEXT_SETTINGS, Preset, class_loss, tokens
+from geartrain.models.tracing.preset import TEXT_OPTIONS, ModelPreset, classification_loss, example_tokens
 from geartrain.models.zoo.attention import SelfAttention
 
-_BASE = 10_000.0
+_ROPE_BASE = 10_000.0
 _EPSILON = 1e-6
 
 
 @dataclass(frozen=True, kw_only=True)
 class LlamaSize:
-    """The shape of a model.
+    """The dimensions of a Llama-style model.
 
     Attributes:
-        width, depth, num_heads: of a token's vector, in blocks, of queries.
-        inner: between the gated maps.
-        vocabulary, length: in words.
-        num_groups: heads of keys and values; as many as of queries if None.
-        tied: whether the head is the token embedding.
-        fused: whether attention is one kernel.
+        hidden_size, num_layers, num_heads: Hidden size, number of blocks and number of query heads.
+        intermediate_size: Inner size of the gated MLP.
+        vocab_size, seq_len: Vocabulary size and sequence length in tokens.
+        num_kv_heads: Number of key and value heads. Defaults to `num_heads`.
+        tie_embeddings: Whether the LM head shares the token embedding.
+        fused: Whether to use a fused attention kernel.
     """
 
     hidden_size: int = 4096
@@ -58,15 +57,15 @@ class LlamaSize:
     fused: bool = False
 
 
-class Turn(nn.Module):
-    """Rotary embedding of (..., length, head width): a query's product with a key depends on their distance."""
+class RotaryEmbedding(nn.Module):
+    """Rotary position embedding (RoPE) for tensors of shape `(..., seq_len, head_dim)`."""
 
     cos: Tensor
     sin: Tensor
 
     def __init__(self, head_dim: int, seq_len: int) -> None:
         super().__init__()
-        frequencies = _BASE ** (-torch.arange(0, head_dim, 2) / head_dim)
+        frequencies = _ROPE_BASE ** (-torch.arange(0, head_dim, 2) / head_dim)
         angles = torch.outer(torch.arange(seq_len), frequencies).repeat(1, 2)
         self.register_buffer("cos", angles.cos(), persistent=False)
         self.register_buffer("sin", angles.sin(), persistent=False)
@@ -77,8 +76,8 @@ class Turn(nn.Module):
         return x * self.cos[:seq_len] + torch.cat([-second, first], dim=-1) * self.sin[:seq_len]
 
 
-class Gated(nn.Module):
-    """W2 (silu(W1 x) * W3 x)."""
+class GatedMLP(nn.Module):
+    """The SwiGLU MLP: `W2 (silu(W1 x) * W3 x)`."""
 
     def __init__(self, hidden_size: int, intermediate_size: int) -> None:
         super().__init__()
@@ -91,8 +90,8 @@ class Gated(nn.Module):
         return out
 
 
-class Block(nn.Module):
-    """Attention and gated maps, each normalised before and added to its input."""
+class LlamaBlock(nn.Module):
+    """A pre-norm transformer block: attention and a gated MLP, each with a residual connection."""
 
     def __init__(self, size: LlamaSize) -> None:
         super().__init__()
@@ -103,12 +102,12 @@ class Block(nn.Module):
             size.num_heads,
             seq_len=size.seq_len,
             bias=False,
-            turn=Turn(hidden_size // size.num_heads, size.seq_len),
+            rotary=RotaryEmbedding(hidden_size // size.num_heads, size.seq_len),
             num_kv_heads=size.num_kv_heads,
             fused=size.fused,
         )
         self.norm2 = nn.RMSNorm(hidden_size, eps=_EPSILON)
-        self.gated = Gated(hidden_size, size.intermediate_size)
+        self.gated = GatedMLP(hidden_size, size.intermediate_size)
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.attention(self.norm1(x))
@@ -117,10 +116,10 @@ class Block(nn.Module):
 
 
 def llama(size: LlamaSize) -> nn.Sequential:
-    """A new model from int64 (samples, at most `length`) to scores (samples, length, vocabulary).
+    """Build Llama, which maps up to `seq_len` token ids to logits `(batch, seq_len, vocab_size)`.
 
-    Draws its weights from the global generator, as torch's layers do. Build the largest under `torch.device("meta")`:
-    the weights of 7B fill 27 GB.
+    Weights use PyTorch's default initialization and the global RNG. Build large models under `torch.device("meta")`:
+    the weights of 7B take 27 GB.
     """
     embedding, head = (
         nn.Embedding(size.vocab_size, size.hidden_size),
@@ -131,34 +130,34 @@ def llama(size: LlamaSize) -> nn.Sequential:
     return nn.Sequential(
         OrderedDict(
             embedding=embedding,
-            **{f"block{index}": Block(size) for index in range(size.num_layers)},
+            **{f"block{index}": LlamaBlock(size) for index in range(size.num_layers)},
             norm=nn.RMSNorm(size.hidden_size, eps=_EPSILON),
             head=head,
         )
     )
 
 
-def llama_preset(size: LlamaSize, num_parameters: int | None, source: str) -> Preset:
-    """The preset of a size, under AdamW."""
+def llama_preset(size: LlamaSize, num_parameters: int | None, source: str) -> ModelPreset:
+    """Return a Llama preset of the given size, trained with AdamW."""
 
     def model(
         seq_len: int = size.seq_len, num_layers: int = size.num_layers, attention: str = "explicit"
     ) -> nn.Sequential:
         return llama(replace(size, seq_len=seq_len, num_layers=num_layers, fused=attention == "fused"))
 
-    return Preset(
+    return ModelPreset(
         model=model,
-        example=tokens,
+        example=example_tokens,
         num_parameters=num_parameters,
         source=source,
-        loss=class_loss,
+        loss=classification_loss,
         optimizer=adamw,
-        settings={"seq_len": size.seq_len, "num_layers": size.num_layers, **TEXT_SETTINGS},
+        options={"seq_len": size.seq_len, "num_layers": size.num_layers, **TEXT_OPTIONS},
     )
 
 
-def _llama2(size: LlamaSize, num_parameters: int, which: str) -> Preset:
-    source = f"Touvron et al. 2023, arXiv 2307.09288, table 1 ({which}); 4,096 tokens, fp32, AdamW"
+def _llama2(size: LlamaSize, num_parameters: int, variant: str) -> ModelPreset:
+    source = f"Touvron et al. 2023, arXiv 2307.09288, table 1 ({variant}); 4,096 tokens, fp32, AdamW"
     return llama_preset(replace(size, seq_len=4096), num_parameters, source)
 
 

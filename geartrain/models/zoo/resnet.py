@@ -17,26 +17,26 @@ from collections.abc import Callable
 
 from torch import Tensor, nn
 
-from geartrain.models.tracing.preset import Preset, class_loss, image
+from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
 
 
-def _norm_conv(inputs: int, outputs: int, kernel: int, stride: int = 1) -> tuple[nn.Conv2d, nn.BatchNorm2d]:
+def _conv_bn(inputs: int, outputs: int, kernel: int, stride: int = 1) -> tuple[nn.Conv2d, nn.BatchNorm2d]:
     conv = nn.Conv2d(inputs, outputs, kernel, stride=stride, padding=kernel // 2, bias=False)
     return conv, nn.BatchNorm2d(outputs)
 
 
-class Plain(nn.Module):
-    """Two 3x3 to `width` channels, and the residual."""
+class BasicBlock(nn.Module):
+    """A residual block of two 3x3 convolutions with `width` channels."""
 
     expansion = 1
 
     def __init__(self, inputs: int, width: int, stride: int) -> None:
         super().__init__()
-        self.conv1, self.bn1 = _norm_conv(inputs, width, 3, stride)
-        self.conv2, self.bn2 = _norm_conv(width, width, 3)
+        self.conv1, self.bn1 = _conv_bn(inputs, width, 3, stride)
+        self.conv2, self.bn2 = _conv_bn(width, width, 3)
         self.relu = nn.ReLU(inplace=True)
-        changes = stride != 1 or inputs != width
-        self.shortcut = nn.Sequential(*_norm_conv(inputs, width, 1, stride)) if changes else nn.Identity()
+        needs_projection = stride != 1 or inputs != width
+        self.shortcut = nn.Sequential(*_conv_bn(inputs, width, 1, stride)) if needs_projection else nn.Identity()
 
     def forward(self, x: Tensor) -> Tensor:
         y = self.bn2(self.conv2(self.relu(self.bn1(self.conv1(x)))))
@@ -46,19 +46,19 @@ class Plain(nn.Module):
 
 
 class Bottleneck(nn.Module):
-    """1x1 down to `width` channels, 3x3, 1x1 up to four times as many, and the residual."""
+    """A residual block: 1x1 convolution to `width` channels, 3x3, and 1x1 to `4 * width`."""
 
     expansion = 4
 
     def __init__(self, inputs: int, width: int, stride: int) -> None:
         super().__init__()
         outputs = width * self.expansion
-        self.conv1, self.bn1 = _norm_conv(inputs, width, 1)
-        self.conv2, self.bn2 = _norm_conv(width, width, 3, stride)
-        self.conv3, self.bn3 = _norm_conv(width, outputs, 1)
+        self.conv1, self.bn1 = _conv_bn(inputs, width, 1)
+        self.conv2, self.bn2 = _conv_bn(width, width, 3, stride)
+        self.conv3, self.bn3 = _conv_bn(width, outputs, 1)
         self.relu = nn.ReLU(inplace=True)
-        changes = stride != 1 or inputs != outputs
-        self.shortcut = nn.Sequential(*_norm_conv(inputs, outputs, 1, stride)) if changes else nn.Identity()
+        needs_projection = stride != 1 or inputs != outputs
+        self.shortcut = nn.Sequential(*_conv_bn(inputs, outputs, 1, stride)) if needs_projection else nn.Identity()
 
     def forward(self, x: Tensor) -> Tensor:
         y = self.relu(self.bn1(self.conv1(x)))
@@ -69,14 +69,14 @@ class Bottleneck(nn.Module):
         return out
 
 
-def _stage(block: type[Plain | Bottleneck], inputs: int, width: int, depth: int, stride: int) -> nn.Sequential:
+def _stage(block: type[BasicBlock | Bottleneck], inputs: int, width: int, depth: int, stride: int) -> nn.Sequential:
     blocks = [block(inputs, width, stride)]
     blocks += [block(width * block.expansion, width, 1) for _ in range(depth - 1)]
     return nn.Sequential(*blocks)
 
 
-def _resnet(block: type[Plain | Bottleneck], depths: tuple[int, int, int, int], num_classes: int) -> nn.Sequential:
-    conv, norm = _norm_conv(3, 64, 7, 2)
+def _resnet(block: type[BasicBlock | Bottleneck], depths: tuple[int, int, int, int], num_classes: int) -> nn.Sequential:
+    conv, norm = _conv_bn(3, 64, 7, 2)
     expansion = block.expansion
     return nn.Sequential(
         OrderedDict(
@@ -96,27 +96,27 @@ def _resnet(block: type[Plain | Bottleneck], depths: tuple[int, int, int, int], 
 
 
 def resnet18(num_classes: int = 1000) -> nn.Sequential:
-    """A new model for images of shape (samples, 3, height, width); draws its weights from the global generator."""
-    return _resnet(Plain, (2, 2, 2, 2), num_classes)
+    """Build ResNet-18 for inputs of shape `(batch, 3, H, W)`, initialized from the global RNG."""
+    return _resnet(BasicBlock, (2, 2, 2, 2), num_classes)
 
 
 def resnet50(num_classes: int = 1000) -> nn.Sequential:
-    """Like `resnet18`, of 16 bottleneck blocks."""
+    """Build ResNet-50, with 16 bottleneck blocks. See `resnet18` for inputs and initialization."""
     return _resnet(Bottleneck, (3, 4, 6, 3), num_classes)
 
 
 def resnet152(num_classes: int = 1000) -> nn.Sequential:
-    """Like `resnet50`, three times as deep."""
+    """Build ResNet-152, with 50 bottleneck blocks. See `resnet18` for inputs and initialization."""
     return _resnet(Bottleneck, (3, 8, 36, 3), num_classes)
 
 
-def _preset(model: Callable[[], nn.Module], num_parameters: int) -> Preset:
-    return Preset(
+def _preset(model: Callable[[], nn.Module], num_parameters: int) -> ModelPreset:
+    return ModelPreset(
         model=model,
-        example=image(),
+        example=example_image(),
         num_parameters=num_parameters,
         source="He et al. 2015, arXiv 1512.03385; 224x224x3 images, 1,000 classes, stride in the 3x3 convolution",
-        loss=class_loss,
+        loss=classification_loss,
     )
 
 

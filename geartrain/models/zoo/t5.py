@@ -1,12 +1,10 @@
-"""T5: encoder and decoder, root-mean-square norms before each part, a learned bias for distances instead of places.
+"""T5: a pre-norm encoder-decoder transformer with RMSNorm and a learned relative position bias.
 
-    encoder   x = x + attention(norm(x));    x = x + W2 relu(W1 norm(x))                                `depth` times
-    decoder   y = y + attention(norm(y)), only earlier places;    y = y + attention(norm(y), encoded);
-              y = y + W2 relu(W1 norm(y))                                                               `depth` times
-    scores    norm(y) / sqrt(width) E'       E: the token embedding, one for encoder, decoder and head
-
-    attention   softmax(q k' + b) v          b: by head and distance, one table for all blocks of a stack, none in
-    between
+    encoder     x = x + attention(norm(x));    x = x + W2 relu(W1 norm(x))          `num_layers` times
+    decoder     y = y + causal_attention(norm(y));    y = y + attention(norm(y), encoded);
+                y = y + W2 relu(W1 norm(y))                                         `num_layers` times
+    logits      norm(y) / sqrt(hidden_size) E'    E: the embedding shared by encoder, decoder and LM head
+    attention   softmax(q k' + b) v               b: by head and distance; one per stack, none in cross-attention
 
 60,506,624 (small), 222,903,552 (base), 737,668,096 (large), 2,851,598,336 (3B) and 11,307,321,344 (11B) parameters.
 
@@ -24,15 +22,15 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import Preset, class_loss, tokens
+from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_tokens
 
 _EPSILON = 1e-6
-_FARTHEST = 128
+_MAX_DISTANCE = 128
 
 
 @dataclass(frozen=True, kw_only=True)
 class T5Size:
-    """The shape of a model: `depth` blocks in each stack, heads of `head_width`, `inner` between the linear maps."""
+    """The dimensions of a T5 model. The encoder and decoder have `num_layers` blocks each."""
 
     hidden_size: int
     num_layers: int
@@ -44,43 +42,43 @@ class T5Size:
     num_buckets: int = 32
 
 
-class DistanceBias(nn.Module):
-    """-> (heads, length, length), what is added to scores: near distances have a number each, far ones share."""
+class RelativePositionBias(nn.Module):
+    """Attention bias `(heads, seq_len, seq_len)` by relative position. Far distances share buckets."""
 
     buckets: Tensor
     later: Tensor | None
 
-    def __init__(self, size: T5Size, both_ways: bool) -> None:
+    def __init__(self, size: T5Size, bidirectional: bool) -> None:
         super().__init__()
         self.table = nn.Embedding(size.num_buckets, size.num_heads)
-        places = torch.arange(size.seq_len)
-        buckets = _buckets(places[None, :] - places[:, None], size.num_buckets, both_ways)
+        positions = torch.arange(size.seq_len)
+        buckets = _buckets(positions[None, :] - positions[:, None], size.num_buckets, bidirectional)
         self.register_buffer("buckets", buckets, persistent=False)
-        later = None if both_ways else torch.ones(size.seq_len, size.seq_len, dtype=torch.bool).triu(1)
-        self.register_buffer("later", later, persistent=False)
+        causal_mask = None if bidirectional else torch.ones(size.seq_len, size.seq_len, dtype=torch.bool).triu(1)
+        self.register_buffer("later", causal_mask, persistent=False)
 
     def forward(self, seq_len: int) -> Tensor:
         bias: Tensor = self.table(self.buckets[:seq_len, :seq_len]).permute(2, 0, 1)
         return bias if self.later is None else bias.masked_fill(self.later[:seq_len, :seq_len], -math.inf)
 
 
-def _buckets(distance: Tensor, count: int, both_ways: bool) -> Tensor:
-    """Half of the buckets for distances up to their number, half for logarithms of those up to `_FARTHEST`."""
+def _buckets(distance: Tensor, count: int, bidirectional: bool) -> Tensor:
+    """Map distances to buckets: half of them exact, half logarithmic up to `_MAX_DISTANCE`."""
     first = torch.zeros_like(distance)
-    if both_ways:
+    if bidirectional:
         count //= 2
         first = (distance > 0).long() * count
         distance = distance.abs()
     else:
         distance = (-distance).clamp(min=0)
     exact = count // 2
-    ratio = (distance.clamp(min=1) / exact).log() / math.log(_FARTHEST / exact)
+    ratio = (distance.clamp(min=1) / exact).log() / math.log(_MAX_DISTANCE / exact)
     far = (exact + (ratio * (count - exact)).long()).clamp(max=count - 1)
     return first + torch.where(distance < exact, distance, far)
 
 
-class Attention(nn.Module):
-    """Queries from x, keys and values from `seen`, both (samples, length, width); without biases and scaling."""
+class T5Attention(nn.Module):
+    """Unscaled attention from `x` to `context`, both `(batch, seq_len, hidden_size)`; no linear biases."""
 
     def __init__(self, size: T5Size) -> None:
         super().__init__()
@@ -91,10 +89,10 @@ class Attention(nn.Module):
         self.value = nn.Linear(size.hidden_size, intermediate_size, bias=False)
         self.out = nn.Linear(intermediate_size, size.hidden_size, bias=False)
 
-    def forward(self, x: Tensor, seen: Tensor, bias: Tensor | None) -> Tensor:
+    def forward(self, x: Tensor, context: Tensor, bias: Tensor | None) -> Tensor:
         q, k, v = (
-            part(of).unflatten(-1, (self.num_heads, -1)).transpose(1, 2)
-            for part, of in ((self.query, x), (self.key, seen), (self.value, seen))
+            projection(states).unflatten(-1, (self.num_heads, -1)).transpose(1, 2)
+            for projection, states in ((self.query, x), (self.key, context), (self.value, context))
         )
         scores = q @ k.transpose(-2, -1)
         if bias is not None:
@@ -103,15 +101,15 @@ class Attention(nn.Module):
         return out
 
 
-class Block(nn.Module):
-    """Attention to itself, in the decoder then to what was encoded, and two linear maps."""
+class T5Block(nn.Module):
+    """A T5 block: self-attention, cross-attention (decoder only) and an MLP."""
 
-    def __init__(self, size: T5Size, decodes: bool) -> None:
+    def __init__(self, size: T5Size, is_decoder: bool) -> None:
         super().__init__()
         self.norm1 = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
-        self.attention = Attention(size)
-        self.norm2 = nn.RMSNorm(size.hidden_size, eps=_EPSILON) if decodes else None
-        self.across = Attention(size) if decodes else None
+        self.attention = T5Attention(size)
+        self.norm2 = nn.RMSNorm(size.hidden_size, eps=_EPSILON) if is_decoder else None
+        self.across = T5Attention(size) if is_decoder else None
         self.norm3 = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
         self.widen = nn.Linear(size.hidden_size, size.intermediate_size, bias=False)
         self.relu = nn.ReLU()
@@ -126,13 +124,13 @@ class Block(nn.Module):
         return out
 
 
-class Stack(nn.Module):
-    """The blocks of one side and the norm after them."""
+class T5Stack(nn.Module):
+    """The encoder or decoder: a stack of blocks and a final norm."""
 
-    def __init__(self, size: T5Size, decodes: bool) -> None:
+    def __init__(self, size: T5Size, is_decoder: bool) -> None:
         super().__init__()
-        self.bias = DistanceBias(size, both_ways=not decodes)
-        self.block = nn.ModuleList(Block(size, decodes) for _ in range(size.num_layers))
+        self.bias = RelativePositionBias(size, bidirectional=not is_decoder)
+        self.block = nn.ModuleList(T5Block(size, is_decoder) for _ in range(size.num_layers))
         self.norm = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
 
     def forward(self, x: Tensor, encoded: Tensor | None = None) -> Tensor:
@@ -144,13 +142,13 @@ class Stack(nn.Module):
 
 
 class T5(nn.Module):
-    """int64 (samples, at most `length`) -> scores (samples, length, vocabulary) of the same text decoded."""
+    """Feeds up to `seq_len` token ids to both stacks and returns logits `(batch, seq_len, vocab_size)`."""
 
     def __init__(self, size: T5Size) -> None:
         super().__init__()
         self.embedding = nn.Embedding(size.vocab_size, size.hidden_size)
-        self.encoder = Stack(size, decodes=False)
-        self.decoder = Stack(size, decodes=True)
+        self.encoder = T5Stack(size, is_decoder=False)
+        self.decoder = T5Stack(size, is_decoder=True)
         self.head = nn.Linear(size.hidden_size, size.vocab_size, bias=False)
         self.head.weight = self.embedding.weight
         self.scale = size.hidden_size**-0.5
@@ -158,25 +156,25 @@ class T5(nn.Module):
     def forward(self, tokens: Tensor) -> Tensor:
         encoded = self.encoder(self.embedding(tokens))
         decoded = self.decoder(self.embedding(tokens), encoded)
-        scores: Tensor = self.head(decoded * self.scale)
-        return scores
+        logits: Tensor = self.head(decoded * self.scale)
+        return logits
 
 
-def t5_preset(size: T5Size, num_parameters: int | None, source: str) -> Preset:
-    """The preset of a size, under AdamW."""
-    return Preset(
+def t5_preset(size: T5Size, num_parameters: int | None, source: str) -> ModelPreset:
+    """Return a T5 preset of the given size, trained with AdamW."""
+    return ModelPreset(
         model=lambda seq_len: T5(replace(size, seq_len=seq_len)),
-        example=tokens,
+        example=example_tokens,
         num_parameters=num_parameters,
         source=source,
-        loss=class_loss,
+        loss=classification_loss,
         optimizer=adamw,
-        settings={"seq_len": size.seq_len},
+        options={"seq_len": size.seq_len},
     )
 
 
-def _preset(which: str, size: T5Size, num_parameters: int) -> Preset:
-    source = f"Raffel et al. 2019, arXiv 1910.10683, section 3.7 ({which}); 512 tokens in and out, AdamW"
+def _preset(variant: str, size: T5Size, num_parameters: int) -> ModelPreset:
+    source = f"Raffel et al. 2019, arXiv 1910.10683, section 3.7 ({variant}); 512 tokens in and out, AdamW"
     return t5_preset(size, num_parameters, source)
 
 

@@ -12,13 +12,13 @@ from collections import OrderedDict
 
 from torch import nn
 
-from geartrain.models.tracing.preset import Preset, class_loss, image
+from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
 
 _STAGES = ((2, 64), (2, 128), (3, 256), (3, 512), (3, 512))  # convolutions, channels; then half the size
 
 
 def vgg16(num_classes: int = 1000) -> nn.Sequential:
-    """A new model for images (samples, 3, 224, 224); draws its weights from the global generator."""
+    """Build VGG-16 for inputs of shape `(batch, 3, 224, 224)`, initialized from the global RNG."""
     features: list[nn.Module] = []
     channels = 3
     for depth, width in _STAGES:
@@ -33,11 +33,11 @@ def vgg16(num_classes: int = 1000) -> nn.Sequential:
 
 
 PRESETS = {
-    "vgg16": Preset(
+    "vgg16": ModelPreset(
         model=vgg16,
-        example=image(),
+        example=example_image(),
         num_parameters=138_357_544,
         source="Simonyan, Zisserman 2014, arXiv 1409.1556, table 1 (D); 224x224x3 images, 1,000 classes",
-        loss=class_loss,
+        loss=classification_loss,
     ),
 }

@@ -1,6 +1,6 @@
-"""How code says what computing costs, or that it shall cost nothing.
+"""Charging compute costs to the calling rank's virtual clock.
 
-The simulated engine keeps an account per thread; on other engines nobody does and a charge is free.
+The simulated engine installs one account per thread. Other engines install none, so charging is a no-op.
 """
 
 from __future__ import annotations
@@ -10,138 +10,139 @@ from collections.abc import Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Protocol
 
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.compute.compute import OpCost
 
 
-class Works:
-    """Work that is charged again and again in this order. Compared by identity, so that its price is found at once."""
+class OpCostSequence:
+    """A sequence of operator costs that is charged repeatedly. Hashed by identity for fast caching."""
 
     __slots__ = ("items",)
 
-    def __init__(self, items: tuple[Work, ...]) -> None:
+    def __init__(self, items: tuple[OpCost, ...]) -> None:
         self.items = items
 
 
-class Account(Protocol):
-    """Who is told of a thread's work."""
+class ComputeAccount(Protocol):
+    """Interface that receives the operator costs of one thread."""
 
-    def charge(self, work: Work) -> None: ...
+    def charge(self, op_cost: OpCost) -> None: ...
 
-    def charge_all(self, works: Works) -> None:
-        """As `charge`, one after another."""
-
-
-class Stretch(AbstractContextManager[None], Protocol):
-    """A stretch of a program that does the same work as before."""
-
-    def leave(self) -> None:
-        """What follows may differ."""
-
-    def come_back(self) -> None:
-        """What follows is the same again."""
+    def charge_all(self, op_costs: OpCostSequence) -> None:
+        """Call `charge` for each operator cost, in order."""
 
 
-class Memory(Protocol):
-    """Who remembers the work of stretches, so that an account need not look at every operation."""
+class RepeatedRegion(AbstractContextManager[None], Protocol):
+    """A code region that runs the same operators every time it is entered."""
 
-    inside: Stretch | None
+    def suspend(self) -> None:
+        """Suspend the region, because the following operators may differ between executions."""
 
-    def stretch(self, key: Hashable) -> Stretch | None:
-        """The stretch that begins; None when operations are to be looked at as always."""
+    def resume(self) -> None:
+        """Resume the region after `suspend`."""
 
 
-class _State(threading.local):
-    account: Account | None = None
-    memory: Memory | None = None
+class RegionCache(Protocol):
+    """A cache of the costs of repeated regions, which avoids intercepting every operator."""
+
+    active_region: RepeatedRegion | None
+
+    def begin_region(self, key: Hashable) -> RepeatedRegion | None:
+        """Return the region for `key`, or None if its operators must be intercepted as usual."""
+
+
+class _AccountingState(threading.local):
+    account: ComputeAccount | None = None
+    region_cache: RegionCache | None = None
     paused: bool = False
-    insisted: bool = False
+    force_charging: bool = False
 
 
-_state = _State()
+_state = _AccountingState()
 
 
-def charge(work: Work) -> None:
-    """Charge `work` to the device of the calling rank, for code that only pretends to compute."""
+def charge(op_cost: OpCost) -> None:
+    """Charge `op_cost` to the calling rank's device without running the operator."""
     if _state.account is not None and not _state.paused:
-        _state.account.charge(work)
+        _state.account.charge(op_cost)
 
 
-def charge_all(works: Works) -> None:
-    """Charge every one of them, in order."""
+def charge_all(op_costs: OpCostSequence) -> None:
+    """Charge a sequence of operator costs to the calling rank's device, in order."""
     if _state.account is not None and not _state.paused:
-        _state.account.charge_all(works)
+        _state.account.charge_all(op_costs)
 
 
-def listen(account: Account | None, memory: Memory | None = None) -> None:
-    """Set who keeps account of this thread's work, and who remembers what repeats."""
-    _state.account, _state.memory = account, memory
+def set_account(account: ComputeAccount | None, region_cache: RegionCache | None = None) -> None:
+    """Set the compute account and the region cache of this thread."""
+    _state.account, _state.region_cache = account, region_cache
 
 
-def repeats(*key: Hashable) -> AbstractContextManager[None]:
-    """What runs inside does the same work, in the same order, whenever the calling rank comes here with this key.
+def repeated_region(*key: Hashable) -> AbstractContextManager[None]:
+    """Mark a region that runs the same operators, in order, whenever a rank enters it with `key`.
 
-    Numbers may differ, operations and their shapes may not. Simulated ranks then compute nearly as fast as plain loops.
+    Values may differ between executions; operators and shapes may not. Simulated ranks then run nearly as fast as a
+    plain training loop.
     """
-    if _state.memory is None or _state.paused:
+    if _state.region_cache is None or _state.paused:
         return nullcontext()
-    return _state.memory.stretch(key) or nullcontext()
+    return _state.region_cache.begin_region(key) or nullcontext()
 
 
 @contextmanager
-def apart() -> Iterator[None]:
-    """What runs inside is not part of the `repeats` around it: a hook that communicates, say."""
-    stretch = None if _state.memory is None else _state.memory.inside
-    if stretch is None:
+def outside_repeated_region() -> Iterator[None]:
+    """Exclude the enclosed code, such as a communication hook, from the active `repeated_region`."""
+    region = None if _state.region_cache is None else _state.region_cache.active_region
+    if region is None:
         yield
         return
-    stretch.leave()
+    region.suspend()
     try:
         yield
     finally:
-        stretch.come_back()
+        region.resume()
 
 
 @contextmanager
-def looked_at() -> Iterator[None]:
-    """Operations inside are looked at whether they repeat or not: for a mode that counts something else."""
-    before, _state.memory = _state.memory, None
+def region_cache_disabled() -> Iterator[None]:
+    """Intercept every operator, even in repeated regions, so that other dispatch modes see them."""
+    previous, _state.region_cache = _state.region_cache, None
     try:
         yield
     finally:
-        _state.memory = before
+        _state.region_cache = previous
 
 
-def paused() -> bool:
-    """Whether this thread's work is free at the moment."""
+def is_charging_paused() -> bool:
+    """Return whether this thread's operators currently cost no virtual time."""
     return _state.paused
 
 
 @contextmanager
 def uncharged() -> Iterator[None]:
-    """What runs inside costs no virtual time, e.g. evaluation."""
-    before, _state.paused = _state.paused, not _state.insisted
+    """Run the enclosed code, such as evaluation, without advancing virtual time."""
+    previous, _state.paused = _state.paused, not _state.force_charging
     try:
         yield
     finally:
-        _state.paused = before
+        _state.paused = previous
 
 
 @contextmanager
-def charged() -> Iterator[None]:
-    """What runs inside is charged even where it says itself that it is not."""
-    before, _state.insisted = _state.insisted, True
+def always_charged() -> Iterator[None]:
+    """Charge the enclosed code even if it enters `uncharged`."""
+    previous, _state.force_charging = _state.force_charging, True
     try:
         yield
     finally:
-        _state.insisted = before
+        _state.force_charging = previous
 
 
 @contextmanager
-def charged_to(account: Account | None) -> Iterator[None]:
-    """What runs inside is charged to another account, or to none."""
-    before = _state.account, _state.memory, _state.paused
-    _state.account, _state.memory, _state.paused = account, None, False
+def charged_to(account: ComputeAccount | None) -> Iterator[None]:
+    """Charge the enclosed code to `account`, or to no account if it is None."""
+    previous = _state.account, _state.region_cache, _state.paused
+    _state.account, _state.region_cache, _state.paused = account, None, False
     try:
         yield
     finally:
-        _state.account, _state.memory, _state.paused = before
+        _state.account, _state.region_cache, _state.paused = previous

@@ -1,10 +1,10 @@
-"""The blocks of any model, from its structure: what sharding gathers at a time and pipelines cut between.
+"""Division of a model into blocks, the units of parameter sharding and pipeline partitioning.
 
-    Sequential, ModuleList     each member is a block; one that is such a list itself gives its own members
-    any other module           its lists give their members, its other parts are blocks
-    no parameters              belongs to the block before
+    Sequential, ModuleList     each child is a block; nested containers are flattened
+    any other module           its containers are flattened, and its other children are blocks
+    no parameters              merged into the previous block
 
-So a transformer's layers are blocks wherever they stand, and so are the embedding before and the scores after them.
+A transformer's layers are thus blocks at any nesting depth, and so are its embedding and LM head.
 """
 
 from __future__ import annotations
@@ -19,106 +19,107 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.perf.capture.memory_tracker import memory_of, tensors_in
-from geartrain.perf.workload.spec import Part
+from geartrain.perf.capture.memory_tracker import storage_key, tensors_in
+from geartrain.perf.workload.spec import Block
 
 
 def block_names(model: nn.Module) -> tuple[str, ...]:
-    """The submodules that are blocks, in the order in which they were registered; none of a model without submodules.
+    """Return the names of the model's blocks in registration order; empty without submodules.
 
     Example:
         >>> block_names(nn.Sequential(nn.Linear(2, 3), nn.Sequential(nn.ReLU(), nn.Linear(3, 1))))
         ('0', '1.0', '1.1')
     """
-    return tuple(_blocks(model, ""))
+    return tuple(_iter_block_names(model, ""))
 
 
-def _blocks(module: nn.Module, path: str) -> Iterator[str]:
+def _iter_block_names(module: nn.Module, path: str) -> Iterator[str]:
     for name, child in module.named_children():
-        below = f"{path}.{name}" if path else name
-        if _is_list(child) or (not _is_list(module) and any(map(_is_list, child.modules()))):
-            yield from _blocks(child, below)
-        elif not isinstance(child, nn.ParameterList | nn.ParameterDict):  # which never run
-            yield below
+        child_path = f"{path}.{name}" if path else name
+        if _is_container(child) or (not _is_container(module) and any(map(_is_container, child.modules()))):
+            yield from _iter_block_names(child, child_path)
+        elif not isinstance(child, nn.ParameterList | nn.ParameterDict):  # these are never called
+            yield child_path
 
 
-def _is_list(module: nn.Module) -> bool:
-    """Whether a module is nothing but its members; a Sequential with a forward of its own is more."""
+def _is_container(module: nn.Module) -> bool:
+    """Return whether `module` is a pure container. A Sequential with a custom forward is not."""
     plain = isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
     return plain or isinstance(module, nn.ModuleList | nn.ModuleDict)
 
 
-def shared_names(model: nn.Module, modules: Collection[str]) -> tuple[str, ...]:
-    """The parameters that these submodules share with the model outside of them, by the name that the model lists."""
-    listed = {id(parameter): name for name, parameter in model.named_parameters()}
+def tied_parameter_names(model: nn.Module, modules: Collection[str]) -> tuple[str, ...]:
+    """Return the canonical names of the parameters that `modules` share with the rest of the model."""
+    name_by_id = {id(parameter): name for name, parameter in model.named_parameters()}
     inside, outside = set[int](), set[int]()
-    part = Part(modules=tuple(modules), shape=())
+    block = Block(modules=tuple(modules), shape=())
     for name, parameter in model.named_parameters(remove_duplicate=False):
-        (inside if part.holds(name) else outside).add(id(parameter))
-    return tuple(name for key, name in listed.items() if key in inside & outside)
+        (inside if block.contains(name) else outside).add(id(parameter))
+    return tuple(name for key, name in name_by_id.items() if key in inside & outside)
 
 
-def parts_by_structure(model: nn.Module, run: Callable[[], Any], samples: int) -> tuple[Part, ...]:
-    """The blocks of a model as parts, in the order in which they first run, with all that crosses from one to the next.
+def trace_blocks(model: nn.Module, run: Callable[[], Any], samples: int) -> tuple[Block, ...]:
+    """Return the model's blocks in order of first execution, with their output activations.
 
     Args:
-        model: on the meta device.
-        run: its forward on so many samples.
+        model: Model on the meta device.
+        run: Callable that runs its forward pass.
+        samples: Batch size used by `run`.
     """
     if not block_names(model):
         return ()
-    flow = Flow(model, run, samples)
-    found: list[Part] = []
+    flow = BlockDataflow(model, run, samples)
+    blocks: list[Block] = []
     for position, name in enumerate(flow.order):
-        part = flow.part(position)
-        owns = any(True for _ in model.get_submodule(name).parameters())
-        if found and not (owns and _owns(model, found[-1])):
-            found[-1] = replace(part, modules=(*found[-1].modules, name))
+        block = flow.describe_block(position)
+        has_parameters = any(True for _ in model.get_submodule(name).parameters())
+        if blocks and not (has_parameters and _has_parameters(model, blocks[-1])):
+            blocks[-1] = replace(block, modules=(*blocks[-1].modules, name))
         else:
-            found.append(part)
-    return tuple(replace(part, shared=shared_names(model, part.modules)) for part in found)
+            blocks.append(block)
+    return tuple(replace(block, tied_parameters=tied_parameter_names(model, block.modules)) for block in blocks)
 
 
-def _owns(model: nn.Module, part: Part) -> bool:
-    return any(True for name in part.modules for _ in model.get_submodule(name).parameters())
+def _has_parameters(model: nn.Module, block: Block) -> bool:
+    return any(True for name in block.modules for _ in model.get_submodule(name).parameters())
 
 
 @dataclass
-class _Made:
-    """A tensor's memory: the position of the block that made it and of the last that looked at it."""
+class _TensorLifetime:
+    """A tensor with the indices of the block that produced it and the last block that read it."""
 
     tensor: Tensor
-    by: int
-    last: int
+    producer: int
+    last_consumer: int
 
 
-class Flow(DispatchMode):
-    """Sees what goes from block to block in one run of a model.
+class BlockDataflow(DispatchMode):
+    """Dispatch mode that records which tensors flow between blocks in one forward pass.
 
-    The batch is everywhere, and so is what can be made from it without parameters and outside of blocks that compute,
-    as masks and places: every device makes that for itself. What is computed between two blocks belongs to the later
-    one.
+    The batch is considered replicated on every device. So are tensors derived from it without parameters and outside
+    computing blocks, such as masks and position ids. Operators between two blocks belong to the later block.
 
     Args:
-        model: on the meta device.
-        run: its forward on so many samples.
+        model: Model on the meta device.
+        run: Callable that runs its forward pass.
+        samples: Batch size used by `run`.
 
     Attributes:
-        order: of the blocks, as they first ran.
-        returned: by each.
-        again: a block that ran more than once -> the position of the one before its last run.
+        order: Block names in order of first execution.
+        outputs: Return value of each block.
+        reruns: For each block that ran more than once, the index of the block preceding its last call.
     """
 
     def __init__(self, model: nn.Module, run: Callable[[], Any], samples: int) -> None:
         super().__init__()
         self.order: list[str] = []
-        self.returned: dict[str, Any] = {}
-        self.again: dict[str, int] = {}
+        self.outputs: dict[str, Any] = {}
+        self.reruns: dict[str, int] = {}
         self._samples = samples
-        self._parameters = {memory_of(parameter) for parameter in model.parameters()}
-        self._everywhere = {memory_of(buffer) for buffer in model.buffers()}
-        self._made: dict[StorageWeakRef, _Made] = {}
-        self._computing, self._here = False, 0
+        self._parameters = {storage_key(parameter) for parameter in model.parameters()}
+        self._replicated = {storage_key(buffer) for buffer in model.buffers()}
+        self._lifetimes: dict[StorageWeakRef, _TensorLifetime] = {}
+        self._computing, self._position = False, 0
         hooks = list[Any]()
         for name in block_names(model):
             block = model.get_submodule(name)
@@ -131,94 +132,103 @@ class Flow(DispatchMode):
             for hook in hooks:
                 hook.remove()
 
-    def _enter(self, name: str, module: nn.Module, given: Any, more: Any) -> None:
+    def _enter(self, name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
         if name in self.order:
-            self.again[name] = len(self.order) - 1
+            self.reruns[name] = len(self.order) - 1
         else:
             self.order.append(name)
-        self._here = len(self.order) - 1
-        flows = any(memory_of(tensor) in self._made for tensor in tensors_in((given, more)))
-        self._computing = flows or any(True for _ in module.parameters())
+        self._position = len(self.order) - 1
+        is_activation = any(storage_key(tensor) in self._lifetimes for tensor in tensors_in((args, kwargs)))
+        self._computing = is_activation or any(True for _ in module.parameters())
 
-    def _leave(self, name: str, module: nn.Module, given: Any, output: Any) -> None:
-        self.returned[name] = output
-        self._computing, self._here = False, len(self.order)
+    def _leave(self, name: str, module: nn.Module, args: Any, output: Any) -> None:
+        self.outputs[name] = output
+        self._computing, self._position = False, len(self.order)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        here, flows = self._here, self._computing
+        position, is_activation = self._position, self._computing
         for tensor in tensors_in((args, kwargs or {})):
-            key = memory_of(tensor)
-            if key in self._made:
-                self._made[key].last = here
-                flows = True
+            key = storage_key(tensor)
+            if key in self._lifetimes:
+                self._lifetimes[key].last_consumer = position
+                is_activation = True
             elif key in self._parameters:
-                flows = True
+                is_activation = True
             else:
-                self._everywhere.add(key)  # it was there before: the batch
+                self._replicated.add(key)  # a tensor that already existed is part of the batch
         result = func(*args, **(kwargs or {}))
         for tensor in tensors_in(result):
-            key = memory_of(tensor)
-            if key in self._everywhere or key in self._parameters or key in self._made:
+            key = storage_key(tensor)
+            if key in self._replicated or key in self._parameters or key in self._lifetimes:
                 continue
-            if flows:
-                self._made[key] = _Made(tensor, here, here)
+            if is_activation:
+                self._lifetimes[key] = _TensorLifetime(tensor, position, position)
             else:
-                self._everywhere.add(key)
+                self._replicated.add(key)
         return result
 
-    def everywhere(self, name: str) -> bool:
-        """Whether all that a block returns can be made by every device for itself."""
-        return all(memory_of(tensor) in self._everywhere for tensor in tensors_in(self.returned[name]))
+    def is_output_replicated(self, name: str) -> bool:
+        """Return whether every device can compute all outputs of block `name` locally."""
+        return all(storage_key(tensor) in self._replicated for tensor in tensors_in(self.outputs[name]))
 
-    def handed_on(self, position: int) -> tuple[str, int] | None:
-        """All that blocks after this position take from those up to it, if it is one tensor that one of them returned:
-        that block, and which of its tensors. None where they take more, or something that was made of it.
+    def boundary_output(self, position: int) -> tuple[str, int] | None:
+        """Identify the single tensor that crosses the boundary after block `position`.
+
+        Return the name of the block that returned it and its index among that block's outputs. Return None if several
+        tensors cross, or if the tensor is only derived from a block's output.
         """
-        crossing = {key for key, one in self._made.items() if one.by <= position < one.last}
-        computing = [name for name in self.order[: position + 1] if not self.everywhere(name)]
-        if len(crossing) != 1 or not computing or self._comes_back(position):
+        crossing = {key for key, entry in self._lifetimes.items() if entry.producer <= position < entry.last_consumer}
+        computing = [name for name in self.order[: position + 1] if not self.is_output_replicated(name)]
+        if len(crossing) != 1 or not computing or self._reruns_after(position):
             return None
-        returned, (only,) = [memory_of(tensor) for tensor in tensors_in(self.returned[computing[-1]])], crossing
+        returned, (only,) = [storage_key(tensor) for tensor in tensors_in(self.outputs[computing[-1]])], crossing
         return (computing[-1], returned.index(only)) if only in returned else None
 
-    def _comes_back(self, position: int) -> bool:
-        """Whether a block up to this position runs again after it."""
-        return any(self.order.index(name) <= position < last for name, last in self.again.items())
+    def _reruns_after(self, position: int) -> bool:
+        """Return whether a block at or before `position` runs again after it."""
+        return any(self.order.index(name) <= position < last for name, last in self.reruns.items())
 
-    def part(self, position: int) -> Part:
-        """One block with what it hands on: of the last one, what the model returns."""
-        which, last = self.handed_on(position), position == len(self.order) - 1
+    def describe_block(self, position: int) -> Block:
+        """Return the block at `position` with its output shape; for the last block, the model's output."""
+        boundary, last = self.boundary_output(position), position == len(self.order) - 1
         if last:
-            crossing = [tensor for tensor in tensors_in(self._result) if self._grows(tensor)]
-        elif which is not None:
-            crossing = [[*tensors_in(self.returned[which[0]])][which[1]]]
+            crossing = [tensor for tensor in tensors_in(self._result) if self._has_batch_dim(tensor)]
+        elif boundary is not None:
+            crossing = [[*tensors_in(self.outputs[boundary[0]])][boundary[1]]]
         else:
-            crossing = [one.tensor for one in self._made.values() if one.by <= position < one.last]
-            crossing = [tensor for tensor in crossing if self._grows(tensor)]
-        first = next((one for one in crossing if one.is_floating_point()), crossing[0] if crossing else torch.empty(0))
+            crossing = [
+                entry.tensor for entry in self._lifetimes.values() if entry.producer <= position < entry.last_consumer
+            ]
+            crossing = [tensor for tensor in crossing if self._has_batch_dim(tensor)]
+        first = next(
+            (entry for entry in crossing if entry.is_floating_point()), crossing[0] if crossing else torch.empty(0)
+        )
         size = first.element_size()
-        return Part(
+        return Block(
             modules=(self.order[position],),
-            shape=tuple(first.shape[1:]) if len(crossing) == 1 else (_bytes(crossing) // self._samples // size,),
+            shape=tuple(first.shape[1:]) if len(crossing) == 1 else (_total_bytes(crossing) // self._samples // size,),
             dtype=str(first.dtype).removeprefix("torch."),
             element_size=size,
-            single=last or (which is not None and self._grows(first) and first.is_floating_point()),
+            has_single_output=last
+            or (boundary is not None and self._has_batch_dim(first) and first.is_floating_point()),
         )
 
-    def _grows(self, tensor: Tensor) -> bool:
-        """Whether it has samples."""
+    def _has_batch_dim(self, tensor: Tensor) -> bool:
+        """Return whether the tensor's first dimension equals the batch size."""
         return tensor.dim() > 0 and len(tensor) == self._samples
 
 
-def _bytes(tensors: Iterable[Tensor]) -> int:
+def _total_bytes(tensors: Iterable[Tensor]) -> int:
     return sum(tensor.nbytes for tensor in tensors)
 
 
-def block_parts(model: nn.Module, names: Sequence[str] | None) -> tuple[Part, ...]:
-    """The blocks of a model that is not run, with what they share and without what they hand on.
+def untraced_blocks(model: nn.Module, names: Sequence[str] | None) -> tuple[Block, ...]:
+    """Return the model's blocks without running it: with tied parameters but no output shapes.
 
     Args:
-        names: of the blocks in order; None: by structure.
+        names: Block names in order, or None to infer them from the module structure.
     """
     chosen = block_names(model) if names is None else names
-    return tuple(Part(modules=(name,), shape=(), shared=shared_names(model, (name,))) for name in chosen)
+    return tuple(
+        Block(modules=(name,), shape=(), tied_parameters=tied_parameter_names(model, (name,))) for name in chosen
+    )

@@ -1,7 +1,7 @@
-"""Numbers that a model works out from sizes alone, on its way through a step without numbers.
+"""Constant folding for steps that run on meta tensors.
 
-Models make places, masks and lengths with `torch.arange` and the like, and some look at them to decide what to do.
-Those numbers are the same in every step, so they are worked out beside the shapes, as long as they are few.
+Models build position ids, masks and lengths with `torch.arange` and similar calls, and some branch on them. These
+values are the same in every step, so small tensors are also computed on the CPU.
 """
 
 from __future__ import annotations
@@ -13,49 +13,49 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import without_dispatch
-from geartrain.perf.capture.memory_tracker import memory_of, tensors_in, with_tensors
+from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
 
-_MOST = 1 << 22
-"""Elements of a tensor whose numbers are kept."""
+_MAX_FOLDED_NUMEL = 1 << 22
+"""Maximum number of elements of a constant-folded tensor."""
 
 
-class Constants:
-    """Follows operations on the meta device; their arguments are as in `__torch_dispatch__`."""
+class ConstantFolder:
+    """Tracks the values of constant meta tensors. Takes operators as `__torch_dispatch__` does."""
 
     def __init__(self) -> None:
-        self._kept: dict[StorageWeakRef, Tensor] = {}
+        self._values: dict[StorageWeakRef, Tensor] = {}
 
-    def numbers(self, tensor: Tensor) -> Tensor | None:
-        """Those of a tensor, if they are known. They share memory with those of its views."""
+    def known_values(self, tensor: Tensor) -> Tensor | None:
+        """Return the values of `tensor`, or None if unknown. Views share storage with their base."""
         if tensor.device.type != "meta":
             return tensor
-        kept = self._kept.get(memory_of(tensor))
-        if kept is None or kept.dtype != tensor.dtype:
+        stored = self._values.get(storage_key(tensor))
+        if stored is None or stored.dtype != tensor.dtype:
             return None
-        return kept.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+        return stored.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
 
-    def follow(self, func: Any, args: Any, kwargs: Any, out: Any) -> None:
-        """Work out the numbers of a result from those of the arguments; forget what is overwritten by others."""
-        changes = func._schema.is_mutable
+    def fold_op(self, func: Any, args: Any, kwargs: Any, out: Any) -> None:
+        """Compute an operator's output from known inputs, and forget tensors overwritten by unknown values."""
+        mutates = func._schema.is_mutable
         if not isinstance(out, Tensor) or out.device.type != "meta":
-            for tensor in tensors_in((args, kwargs)) if changes else ():
-                self._kept.pop(memory_of(tensor), None)
+            for tensor in tensors_in((args, kwargs)) if mutates else ():
+                self._values.pop(storage_key(tensor), None)
             return
-        memory = memory_of(out)
-        if memory in self._kept and not changes:
-            return  # another view of it
+        storage = storage_key(out)
+        if storage in self._values and not mutates:
+            return  # a view of a known tensor
         with without_dispatch():
-            known = [self.numbers(tensor) for tensor in tensors_in((args, kwargs))]
-            unlike = torch.Tag.nondeterministic_seeded in func.tags or "empty" in func._schema.name
-            if unlike or out.numel() > _MOST or any(numbers is None for numbers in known):
-                self._kept.pop(memory, None)
+            known = [self.known_values(tensor) for tensor in tensors_in((args, kwargs))]
+            nondeterministic = torch.Tag.nondeterministic_seeded in func.tags or "empty" in func._schema.name
+            if nondeterministic or out.numel() > _MAX_FOLDED_NUMEL or any(values is None for values in known):
+                self._values.pop(storage, None)
                 return
-            here = {**kwargs, "device": torch.device("cpu")} if kwargs.get("device") is not None else kwargs
-            found = func(*with_tensors(args, self._certain), **with_tensors(here, self._certain))
-            if not changes:
-                self._kept[memory] = torch.empty(0, dtype=found.dtype).set_(found.untyped_storage())
+            cpu_kwargs = {**kwargs, "device": torch.device("cpu")} if kwargs.get("device") is not None else kwargs
+            folded = func(*map_tensors(args, self._require_values), **map_tensors(cpu_kwargs, self._require_values))
+            if not mutates:
+                self._values[storage] = torch.empty(0, dtype=folded.dtype).set_(folded.untyped_storage())
 
-    def _certain(self, tensor: Tensor) -> Tensor:
-        numbers = self.numbers(tensor)
-        assert numbers is not None, "all are known"
-        return numbers
+    def _require_values(self, tensor: Tensor) -> Tensor:
+        values = self.known_values(tensor)
+        assert values is not None, "all are known"
+        return values

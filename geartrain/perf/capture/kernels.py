@@ -1,4 +1,4 @@
-"""The kernels of a layer, from the operations that it ran at two batch sizes."""
+"""Derivation of a layer's kernels from the operators it ran at two batch sizes."""
 
 from __future__ import annotations
 
@@ -6,21 +6,20 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
 
-from geartrain.perf.compute.compute import Work
-from geartrain.perf.workload.spec import Extent, Kernel, Line, Lookup
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.workload.spec import BatchExtent, BatchLine, EmbeddingLookup, Kernel
 
 _LOOKUPS = {"aten.embedding.default": (0, 1), "aten._embedding_bag.default": (0, 1)}
-"""Operation -> which of its tensors are the table and the numbers of the rows."""
+"""Argument positions of the table and the indices for each embedding operator."""
 
 
-class Kernels:
-    """Makes kernels of pairs of works, the same operation at two batch sizes.
+class KernelBuilder:
+    """Builds kernels from the costs of the same operators at two batch sizes.
 
-    Equal kernels, and equal lists of them, are one object: a model repeats its blocks, and what is worked out for one
-    need not be worked out again for another.
+    Equal kernels and kernel lists are interned, so that a model's repeated blocks share cached results.
 
     Args:
-        batches: the two batch sizes.
+        batches: The two batch sizes.
     """
 
     def __init__(self, batches: tuple[int, int]) -> None:
@@ -28,29 +27,29 @@ class Kernels:
         self._kernels: dict[tuple[int, int], Kernel | None] = {}
         self._lists: dict[tuple[Kernel, ...], tuple[Kernel, ...]] = {}
 
-    def line(self, small: float, large: float) -> Line:
-        """(fixed, per sample); what shrinks with the batch is taken as fixed."""
+    def fit_line(self, small: float, large: float) -> BatchLine:
+        """Return `(fixed, per_sample)`. A value that shrinks with the batch size is treated as fixed."""
         slope = max((large - small) / (self._large - self._small), 0.0)
         return max(small - self._small * slope, 0.0), slope
 
-    def of(self, small: Sequence[Work], large: Sequence[Work]) -> tuple[Kernel, ...]:
-        """The kernels in order; none where the operations are not the same, or not of the same dimensions."""
-        found = [self._kernel(*pair) for pair in zip(small, large, strict=False)]
-        kernels = [kernel for kernel in found if kernel is not None]
-        if len(small) != len(large) or len(kernels) != len(found):
+    def build(self, small: Sequence[OpCost], large: Sequence[OpCost]) -> tuple[Kernel, ...]:
+        """Return the kernels in order, or () if the two runs differ in operators or tensor ranks."""
+        candidates = [self._kernel(*pair) for pair in zip(small, large, strict=False)]
+        kernels = [kernel for kernel in candidates if kernel is not None]
+        if len(small) != len(large) or len(kernels) != len(candidates):
             return ()
         runs = ((kernel, sum(1 for _ in run)) for kernel, run in groupby(kernels))
-        whole = tuple(_repeated(kernel, count) for kernel, count in runs)
-        return self._lists.setdefault(whole, whole)
+        merged = tuple(_repeated(kernel, count) for kernel, count in runs)
+        return self._lists.setdefault(merged, merged)
 
-    def _kernel(self, small: Work, large: Work) -> Kernel | None:
-        # Whoever counts costs hands out the same object for the same operation; the caller holds all of them.
+    def _kernel(self, small: OpCost, large: OpCost) -> Kernel | None:
+        # Keying by id is safe: the cost cache interns its results, and the caller keeps them alive.
         key = (id(small), id(large))
         if key not in self._kernels:
             self._kernels[key] = self._make(small, large)
         return self._kernels[key]
 
-    def _make(self, small: Work, large: Work) -> Kernel | None:
+    def _make(self, small: OpCost, large: OpCost) -> Kernel | None:
         op, shapes, dtypes = small.key
         same = large.key[0] == op and large.key[2] == dtypes and len(large.key[1]) == len(shapes)
         if not same or any(len(a) != len(b) for a, b in zip(shapes, large.key[1], strict=True)):
@@ -63,24 +62,24 @@ class Kernels:
             op=op,
             shapes=extents,
             dtypes=dtypes,
-            flop=self.line(small.flop, large.flop),
-            nbytes=self.line(small.nbytes, large.nbytes),
+            flop=self.fit_line(small.flop, large.flop),
+            nbytes=self.fit_line(small.nbytes, large.nbytes),
             dtype=small.dtype,
             lookup=self._lookup(op, extents),
         )
 
-    def _extent(self, small: int, large: int) -> Extent:
-        each = round((large - small) / (self._large - self._small))
-        return small - self._small * each, each
+    def _extent(self, small: int, large: int) -> BatchExtent:
+        per_sample = round((large - small) / (self._large - self._small))
+        return small - self._small * per_sample, per_sample
 
-    def _lookup(self, op: str, extents: Sequence[Sequence[Extent]]) -> Lookup | None:
+    def _lookup(self, op: str, extents: Sequence[Sequence[BatchExtent]]) -> EmbeddingLookup | None:
         if op not in _LOOKUPS:
             return None
-        table, places = (extents[at] for at in _LOOKUPS[op])
-        numbers = 1
-        for fixed, each in places:
-            numbers *= fixed + self._small * each
-        return Lookup(rows=table[0][0], width=table[1][0], per_sample=numbers / self._small)
+        table, indices = (extents[position] for position in _LOOKUPS[op])
+        num_indices = 1
+        for fixed, per_sample in indices:
+            num_indices *= fixed + self._small * per_sample
+        return EmbeddingLookup(rows=table[0][0], width=table[1][0], per_sample=num_indices / self._small)
 
 
 def _repeated(kernel: Kernel, count: int) -> Kernel:

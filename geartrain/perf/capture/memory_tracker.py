@@ -1,9 +1,9 @@
-"""What lives in memory during a step, beyond parameters and the optimizer's state.
+"""Tracking of a step's memory, excluding parameters and optimizer state.
 
-A step runs on the meta device; every operation's results are counted until their storage goes. It runs at two batch
-sizes, and each moment becomes a line in the samples, so that the fullest moment is known for any batch.
+The step runs on the meta device, and each operator's outputs count until their storage is freed. Running at two batch
+sizes gives a linear fit after each operator, and thus the peak memory for any batch size.
 
-What a kernel takes for itself and gives back before it ends is not seen: it is no tensor.
+Workspace that a kernel allocates and frees internally is not a tensor and is not tracked.
 """
 
 from __future__ import annotations
@@ -18,154 +18,156 @@ import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from geartrain.common.torch_compat import DispatchMode, allocations, in_backward
-from geartrain.perf.workload.spec import Line, MemoryShape, Peak
+from geartrain.common.torch_compat import DispatchMode, in_backward, record_allocations
+from geartrain.perf.workload.spec import BatchLine, PeakMemory, StepMemory
 
 
-def memory_shape(small: Watch, large: Watch, batches: tuple[int, int], update: int) -> MemoryShape:
-    """The most that lives in each part of a step.
+def fit_step_memory(
+    small: StepMemoryTracker, large: StepMemoryTracker, batches: tuple[int, int], update: int
+) -> StepMemory:
+    """Return the peak memory of each phase of a step as a function of the batch size.
 
     Args:
-        small, large: the step at two batch sizes.
-        batches: these sizes.
-        update: bytes of the optimizer's temporaries.
+        small, large: The step tracked at two batch sizes.
+        batches: The two batch sizes.
+        update: Size of the optimizer's temporaries in bytes.
     """
 
-    return MemoryShape(
+    return StepMemory(
         buffers=small.buffers,
-        forward=peak(small.forward, large.forward, batches),
-        backward_fresh=peak(small.fresh, large.fresh, batches),
-        backward_kept=peak(small.kept, large.kept, batches),
+        forward=fit_peak_memory(small.forward, large.forward, batches),
+        backward_fresh=fit_peak_memory(small.backward_fresh, large.backward_fresh, batches),
+        backward_kept=fit_peak_memory(small.backward_kept, large.backward_kept, batches),
         update=update,
     )
 
 
-def peak(few: Sequence[int], many: Sequence[int], batches: tuple[int, int]) -> Peak:
-    """The fullest of some moments, from their bytes at two batch sizes."""
-    if len(few) != len(many):  # a batch of another size takes other operations
-        few, many = [max(few, default=0)], [max(many, default=0)]
-    return upper_envelope([_line(*pair, batches) for pair in set(zip(few, many, strict=True))])
+def fit_peak_memory(small_bytes: Sequence[int], large_bytes: Sequence[int], batches: tuple[int, int]) -> PeakMemory:
+    """Fit peak memory to the live bytes after each operator at two batch sizes."""
+    if len(small_bytes) != len(large_bytes):  # the two batch sizes ran different operators
+        small_bytes, large_bytes = [max(small_bytes, default=0)], [max(large_bytes, default=0)]
+    return upper_envelope([_fit_line(*pair, batches) for pair in set(zip(small_bytes, large_bytes, strict=True))])
 
 
-def measured_peak(run: Callable[[], object]) -> int:
-    """The most bytes of tensors on the CPU that live at a time while something runs.
+def measure_peak_bytes(run: Callable[[], object]) -> int:
+    """Return the peak bytes of CPU tensors allocated during `run`.
 
-    Counted from its beginning, on the calling thread alone, with what kernels take through the allocator of tensors.
+    Only new allocations on the calling thread count, including kernel workspace from the tensor allocator.
     """
-    return max(accumulate(allocations(run)), default=0)
+    return max(accumulate(record_allocations(run)), default=0)
 
 
-class Footprint(DispatchMode):
-    """Counts the bytes of what operations make, as long as somebody holds it; what was there before is left out.
+class AllocationTracker(DispatchMode):
+    """Dispatch mode that counts the bytes of live operator outputs, ignoring preexisting tensors.
 
     Attributes:
-        live: bytes now.
-        most: that lived at a time.
+        live_bytes: Bytes currently allocated.
+        peak_bytes: Maximum of `live_bytes` so far.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.live = self.most = 0
-        self._there: dict[StorageWeakRef, weakref.ref[torch.UntypedStorage]] = {}
+        self.live_bytes = self.peak_bytes = 0
+        self._storages: dict[StorageWeakRef, weakref.ref[torch.UntypedStorage]] = {}
 
-    def moment(self, made: Any) -> None:
-        """An operation is done, with this result."""
-        self.most = max(self.most, self.live)
+    def after_op(self, output: Any) -> None:
+        """Update the peak after an operator has returned `output`."""
+        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
 
-    def has(self, tensor: Tensor) -> bool:
-        """Whether what it lies in was seen."""
-        return memory_of(tensor) in self._there
+    def is_tracked(self, tensor: Tensor) -> bool:
+        """Return whether the tensor's storage is tracked."""
+        return storage_key(tensor) in self._storages
 
-    def _watch(self, value: Any, *, new: bool) -> None:
+    def _track(self, value: Any, *, new: bool) -> None:
         for tensor in tensors_in(value):
             if tensor.layout is torch.strided:
                 storage = tensor.untyped_storage()
                 key = StorageWeakRef(storage)
-                if key not in self._there:
-                    self._there[key] = self._counted(storage, key, storage.nbytes() if new else 0)
+                if key not in self._storages:
+                    self._storages[key] = self._track_storage(storage, key, storage.nbytes() if new else 0)
 
-    def _counted(
+    def _track_storage(
         self, storage: torch.UntypedStorage, key: StorageWeakRef, nbytes: int
     ) -> weakref.ref[torch.UntypedStorage]:
-        def gone(_: object) -> None:
-            self.live -= nbytes
-            del self._there[key]
+        def on_free(_: object) -> None:
+            self.live_bytes -= nbytes
+            del self._storages[key]
 
-        self.live += nbytes
-        return weakref.ref(storage, gone)
+        self.live_bytes += nbytes
+        return weakref.ref(storage, on_free)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self._watch((args, kwargs), new=False)
+        self._track((args, kwargs), new=False)
         out = func(*args, **(kwargs or {}))
-        self._watch(out, new=True)
-        self.moment(out)
+        self._track(out, new=True)
+        self.after_op(out)
         return out
 
 
-class Watch(Footprint):
-    """One step, inside: the bytes that live after each operation.
+class StepMemoryTracker(AllocationTracker):
+    """Dispatch mode that records the live bytes after each operator of one training step.
 
     Args:
-        module: on the meta device.
-        told: is told the bytes after each operation; in backward as `kept`.
+        module: Model on the meta device.
+        on_sample: Called with the live bytes after each operator, excluding finished gradients.
 
     Attributes:
-        buffers: bytes of the module's buffers and of its tensors that are not trained.
-        forward: in forward.
-        fresh: in backward, with the gradients made so far.
-        kept: in backward, without them: they have been moved to where gradients are kept.
+        buffers: Bytes of the module's buffers and frozen parameters.
+        forward: Live bytes during the forward pass.
+        backward_fresh: Live bytes during the backward pass, including finished gradients.
+        backward_kept: The same without finished gradients, as if they were moved to preallocated buffers.
     """
 
-    def __init__(self, module: nn.Module, told: Callable[[int], None] = lambda nbytes: None) -> None:
+    def __init__(self, module: nn.Module, on_sample: Callable[[int], None] = lambda nbytes: None) -> None:
         super().__init__()
-        self._told = told
+        self._on_sample = on_sample
         trained = [p for p in module.parameters() if p.requires_grad]
-        others = [p for p in module.parameters() if not p.requires_grad]
-        self.buffers = sum(tensor.nbytes for tensor in (*others, *module.buffers()))
+        frozen = [p for p in module.parameters() if not p.requires_grad]
+        self.buffers = sum(tensor.nbytes for tensor in (*frozen, *module.buffers()))
         self.forward: list[int] = []
-        self.fresh: list[int] = []
-        self.kept: list[int] = []
+        self.backward_fresh: list[int] = []
+        self.backward_kept: list[int] = []
         self._gradients, self._in_backward = 0, False
         self._batch: list[Any] = []  # made before the module runs; lives as long as the step
-        self._before = True
-        self._hooks = [p.register_post_accumulate_grad_hook(self._made) for p in trained]
-        self._hooks.append(module.register_forward_pre_hook(self._begins))
+        self._before_forward = True
+        self._hooks = [p.register_post_accumulate_grad_hook(self._on_grad_ready) for p in trained]
+        self._hooks.append(module.register_forward_pre_hook(self._on_forward))
 
-    def backward_begins(self) -> None:
-        """What comes is backward."""
+    def begin_backward(self) -> None:
+        """Attribute subsequent operators to the backward pass."""
         self._in_backward = True
 
     def close(self) -> None:
-        """Remove all hooks and let go of the batch."""
+        """Remove all hooks and release the batch."""
         self._batch.clear()
         for hook in self._hooks:
             hook.remove()
 
-    def _begins(self, module: nn.Module, inputs: Any) -> None:
-        self._before = False
+    def _on_forward(self, module: nn.Module, inputs: Any) -> None:
+        self._before_forward = False
 
-    def _made(self, parameter: Any) -> None:
+    def _on_grad_ready(self, parameter: Any) -> None:
         self._gradients += parameter.grad.nbytes
 
-    def moment(self, made: Any) -> None:
-        if self._before:
-            self._batch.append(made)
+    def after_op(self, output: Any) -> None:
+        if self._before_forward:
+            self._batch.append(output)
         if not self._in_backward:
-            self.forward.append(self.live)
-            self._told(self.live)
-        elif in_backward():  # else autograd adds two gradients, which it does in place where nobody looks
-            self.fresh.append(self.live)
-            self.kept.append(self.live - self._gradients)
-            self._told(self.live - self._gradients)
+            self.forward.append(self.live_bytes)
+            self._on_sample(self.live_bytes)
+        elif in_backward():  # otherwise autograd is adding two gradients, which is in place when not traced
+            self.backward_fresh.append(self.live_bytes)
+            self.backward_kept.append(self.live_bytes - self._gradients)
+            self._on_sample(self.live_bytes - self._gradients)
 
 
-def memory_of(tensor: Tensor) -> StorageWeakRef:
-    """The memory that a tensor lies in, to be compared and looked up; views have that of their base."""
+def storage_key(tensor: Tensor) -> StorageWeakRef:
+    """Return a hashable key for the tensor's storage. Views have the key of their base."""
     return StorageWeakRef(tensor.untyped_storage())
 
 
 def tensors_in(value: Any) -> Iterator[Tensor]:
-    """The tensors of arguments, however they are nested."""
+    """Yield all tensors in a nested structure of mappings, lists and tuples."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, Mapping):
@@ -176,17 +178,17 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
             yield from tensors_in(item)
 
 
-def with_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
-    """The same with other tensors, however they are nested."""
+def map_tensors(value: Any, fn: Callable[[Tensor], Tensor]) -> Any:
+    """Return a copy of a nested structure with `fn` applied to each tensor."""
     if isinstance(value, Tensor):
-        return change(value)
+        return fn(value)
     if isinstance(value, Mapping):
-        found: Any = copy.copy(value)
+        mapped: Any = copy.copy(value)
         for key, item in value.items():
-            found[key] = with_tensors(item, change)
-        return found
+            mapped[key] = map_tensors(item, fn)
+        return mapped
     if isinstance(value, list | tuple):
-        items = [with_tensors(item, change) for item in value]
+        items = [map_tensors(item, fn) for item in value]
         return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
     return value
 
@@ -194,19 +196,19 @@ def with_tensors(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
 # --- lines ------------------------------------------------------------------------------------------------------------
 
 
-def _line(few: int, many: int, batches: tuple[int, int]) -> Line:
-    slope = (many - few) / (batches[1] - batches[0])
-    return few - batches[0] * slope, slope
+def _fit_line(small_bytes: int, large_bytes: int, batches: tuple[int, int]) -> BatchLine:
+    slope = (large_bytes - small_bytes) / (batches[1] - batches[0])
+    return small_bytes - batches[0] * slope, slope
 
 
-def upper_envelope(lines: Sequence[Line]) -> Peak:
-    """Those of some lines that are the highest at some number of samples from 1 on, the least steep first."""
-    found: list[Line] = []
+def upper_envelope(lines: Sequence[BatchLine]) -> PeakMemory:
+    """Return the lines that are maximal for some batch size >= 1, by increasing slope."""
+    envelope: list[BatchLine] = []
     samples = 1.0
     while lines:
-        found.append(max(lines, key=lambda line: (line[0] + samples * line[1], line[1])))
-        fixed, slope = found[-1]
+        envelope.append(max(lines, key=lambda line: (line[0] + samples * line[1], line[1])))
+        fixed, slope = envelope[-1]
         lines = [line for line in lines if line[1] > slope]
-        # Where the next one overtakes it first.
+        # Advance to the first intersection with a steeper line.
         samples = min(((fixed - line[0]) / (line[1] - slope) for line in lines), default=samples)
-    return tuple(found)
+    return tuple(envelope)

@@ -1,4 +1,4 @@
-"""Going through the motions: what is done so often on tensors without numbers that running it would take real time."""
+"""Fast paths for operators that run on meta tensors often enough to slow down a simulation."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import torch
 from torch import Tensor
 
 from geartrain.perf.capture.accounting import charge
-from geartrain.perf.capture.op_cost import FREE, work_of
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
+from geartrain.perf.compute.compute import OpCost
 
 _COPY = torch.ops.aten.copy_.default
-_copies: dict[tuple[Any, ...], Work] = {}
-"""What copies cost, by all that it depends on. Few entries: shapes of parameters."""
+_copy_costs: dict[tuple[Any, ...], OpCost] = {}
+"""Cache of copy costs by shape, stride and dtype. It stays small: keys are parameter shapes."""
 
 
-def copy(target: Tensor, source: Tensor) -> None:
-    """`target.copy_(source)`; without numbers there is nothing to move, so it is charged and not run."""
+def copy_or_charge(target: Tensor, source: Tensor) -> None:
+    """Run `target.copy_(source)`, or only charge its cost if both are meta tensors."""
     if not (target.is_meta and source.is_meta):
         target.copy_(source)
         return
     key = (target.shape, source.shape, target.stride(), source.stride(), target.dtype, source.dtype)
-    work = _copies.get(key)
-    if work is None:
-        work = _copies[key] = work_of(_COPY, (target, source), None, target)
-    if work is not FREE:
-        charge(work)
+    op_cost = _copy_costs.get(key)
+    if op_cost is None:
+        op_cost = _copy_costs[key] = estimate_op_cost(_COPY, (target, source), None, target)
+    if op_cost is not ZERO_COST:
+        charge(op_cost)

@@ -1,10 +1,10 @@
-"""What one operation costs a device: FLOP, memory traffic, kernels, read off its arguments. Values are never read.
+"""FLOPs, memory traffic and kernel count of an operator, derived without reading tensor values.
 
-    flop    matrix products, convolutions, attention: a multiply-add is two; the rest: one per element; copies: none
-    bytes   every tensor read once and written once; what is overwritten is not read; stretched dimensions count once
-    kernels one per operation; a `_foreach` operation is one; views, fresh memory and collectives are none and free
+    flop    matmul, convolution, attention: two per multiply-add; copies: none; otherwise one per element
+    bytes   each tensor is read and written once; overwritten tensors are not read; expanded dims count once
+    kernels one per operator, including `_foreach` ones; views, allocations and collectives are free
 
-Real and meta tensors cost the same. Matrix products and convolutions use torch's own table of FLOP formulas.
+Real and meta tensors cost the same. Matmuls and convolutions use PyTorch's FLOP formula registry.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.flop_counter import flop_registry
 
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.compute.compute import OpCost
 
-FREE = Work(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
-"""What a view, an empty tensor or a collective costs the device."""
+ZERO_COST = OpCost(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
+"""The device cost of a view, an uninitialized allocation or a collective."""
 
 _DTYPES = {
     torch.float64: "fp64",
@@ -53,8 +53,10 @@ _OVERWRITES = _names(
     "copy_ fill_ zero_ normal_ uniform_ bernoulli_ random_ exponential_ geometric_ log_normal_ cauchy_",
     "_foreach_copy_ _foreach_zero_",
 )
-_LIKE = _names("zeros_like ones_like full_like rand_like randn_like randint_like new_zeros new_ones new_full bernoulli")
-_MOVES = _LIKE | _names(
+_LIKE_FACTORIES = _names(
+    "zeros_like ones_like full_like rand_like randn_like randint_like new_zeros new_ones new_full bernoulli"
+)
+_DATA_MOVEMENT = _LIKE_FACTORIES | _names(
     "clone copy_ _to_copy cat stack zeros ones full fill_ zero_ arange scalar_tensor index_select gather embedding",
     "index take constant_pad_nd slice_backward select_backward slice_scatter select_scatter as_strided_scatter roll",
     "flip repeat unfold_backward _foreach_copy_ _foreach_zero_",
@@ -62,58 +64,59 @@ _MOVES = _LIKE | _names(
 )
 _GATHERS = _names("embedding index_select gather index take take_along_dim")
 _SCATTERS = _names("index_add_ index_put_ _index_put_impl_ index_copy_ scatter_ scatter_add_ scatter_reduce_")
-# The same arithmetic under a name that the table of formulas does not have.
-_SAME_FLOP = {
+# Operators missing from the FLOP registry, mapped to equivalent ones.
+_FLOP_FORMULA_ALIASES = {
     "_scaled_dot_product_flash_attention_for_cpu": "_scaled_dot_product_flash_attention",
     "_scaled_dot_product_flash_attention_for_cpu_backward": "_scaled_dot_product_flash_attention_backward",
     "_addmm_activation": "addmm",
 }
-_NESTED_PRODUCTS = {
+_NESTED_MATMULS = {
     "linear": (0, 1),
     "linear_backward": (0, 2),
     "matmul": (0, 1),
     "matmul_backward": (1, 2),
     "bmm": (0, 1),
 }
-"""Products that take nested tensors whole -> which arguments are multiplied."""
-_VECTOR_PRODUCTS = {"mv": 0, "dot": 0, "vdot": 0, "addmv": 1}  # -> which argument says how many multiply-adds
+"""Positions of the two operands for each matmul operator that accepts nested tensors."""
+# position of the argument with one multiply-add per element
+_VECTOR_PRODUCTS = {"mv": 0, "dot": 0, "vdot": 0, "addmv": 1}
 
 
 @dataclass(frozen=True, slots=True)
-class _Operation:
-    """What is known of an operation by its name alone; `writes` names its arguments that it changes."""
+class _OpInfo:
+    """Static properties of an operator. `writes` names the arguments that it mutates."""
 
     name: str
     base: str
     free: bool
     writes: frozenset[str]
-    order: tuple[str, ...]
+    argument_names: tuple[str, ...]
     formula: Callable[..., int] | None
 
 
-_operations: dict[int, _Operation] = {}
-"""By the identity of the operation, which lives as long as the process: its own hash is slow."""
+_op_infos: dict[int, _OpInfo] = {}
+"""Cache keyed by operator id: operators live as long as the process, and hashing them is slow."""
 
 
-def _operation(func: Any) -> _Operation:
-    """Looked up once per operation and process; two threads that meet here do the same work twice, nothing worse."""
-    known = _operations.get(id(func))
-    if known is None:
+def _get_op_info(func: Any) -> _OpInfo:
+    """Return the cached properties of `func`. A race between threads only duplicates work."""
+    cached = _op_infos.get(id(func))
+    if cached is None:
         space, _, full = func.name().partition("::")
         base = full.partition(".")[0]
         arguments = func._schema.arguments
         formula = flop_registry.get(func.overloadpacket)
-        if formula is None and base in _SAME_FLOP:
-            formula = flop_registry.get(getattr(torch.ops.aten, _SAME_FLOP[base]))
-        known = _operations[id(func)] = _Operation(
+        if formula is None and base in _FLOP_FORMULA_ALIASES:
+            formula = flop_registry.get(getattr(torch.ops.aten, _FLOP_FORMULA_ALIASES[base]))
+        cached = _op_infos[id(func)] = _OpInfo(
             name=str(func),
             base=base,
             free=space in _FREE_NAMESPACES or base in _FREE_NAMES or bool(func.is_view),
             writes=frozenset(a.name for a in arguments if a.alias_info is not None and a.alias_info.is_write),
-            order=tuple(a.name for a in arguments),
+            argument_names=tuple(a.name for a in arguments),
             formula=formula,
         )
-    return known
+    return cached
 
 
 def _tensors(value: Any) -> Iterator[Tensor]:
@@ -124,52 +127,52 @@ def _tensors(value: Any) -> Iterator[Tensor]:
             yield from _tensors(item)
 
 
-def _extent(tensor: Tensor) -> int:
-    """Elements that are there: an expanded dimension has one."""
+def _stored_numel(tensor: Tensor) -> int:
+    """Return the number of stored elements, counting expanded dimensions as size one."""
     if tensor.is_nested or tensor.layout is not torch.strided or 0 not in tensor.stride():
         return tensor.numel()
     return math.prod(size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride)
 
 
 def _nbytes(tensors: Iterable[Tensor]) -> int:
-    return sum(_extent(tensor) * tensor.element_size() for tensor in tensors)
+    return sum(_stored_numel(tensor) * tensor.element_size() for tensor in tensors)
 
 
-def _traffic(op: _Operation, named: Mapping[str, Any], out: Sequence[Tensor]) -> int:
-    """Bytes read plus bytes written."""
-    changed = [t for name, value in named.items() if name in op.writes for t in _tensors(value)]
-    fresh = [t for t in out if not any(t is other for other in changed)]
-    read = [t for name, value in named.items() if name not in op.writes for t in _tensors(value)]
+def _traffic(op: _OpInfo, named_args: Mapping[str, Any], out: Sequence[Tensor]) -> int:
+    """Return the bytes that an operator reads plus those it writes."""
+    mutated = [t for name, value in named_args.items() if name in op.writes for t in _tensors(value)]
+    fresh = [t for t in out if not any(t is other for other in mutated)]
+    read = [t for name, value in named_args.items() if name not in op.writes for t in _tensors(value)]
     if op.base in _SCATTERS:
-        # Only the places that the source lands on are read and written.
-        touched = max((t.numel() for t in read), default=0) * changed[0].element_size()
+        # Only the indexed elements of the destination are read and written.
+        touched = max((t.numel() for t in read), default=0) * mutated[0].element_size()
         return _nbytes(read) + 2 * touched
     if op.base in _GATHERS:
         return _nbytes(read[1:]) + 2 * _nbytes(fresh)
     if op.base == "_embedding_bag":  # the rows of the table that are looked up, and their sums
-        return _nbytes(read[1:]) + _looked_up(read) * read[0].element_size() + _nbytes(fresh)
-    if op.base == "all_gather_copy_in":  # into a part of a tensor that others will fill
-        return 2 * _nbytes(_tensors(named["all_gather_inputs"]))
-    if op.base in _LIKE:
+        return _nbytes(read[1:]) + _lookup_numel(read) * read[0].element_size() + _nbytes(fresh)
+    if op.base == "all_gather_copy_in":  # writes only this rank's slice of the output
+        return 2 * _nbytes(_tensors(named_args["all_gather_inputs"]))
+    if op.base in _LIKE_FACTORIES:
         read = []
     # Arguments called `out` are overwritten, others that change are updated.
     updates = op.base not in _OVERWRITES and "self" in op.writes
-    return _nbytes(read) + _nbytes(fresh) + _nbytes(changed) * (2 if updates else 1)
+    return _nbytes(read) + _nbytes(fresh) + _nbytes(mutated) * (2 if updates else 1)
 
 
-def _looked_up(read: Sequence[Tensor]) -> int:
-    """Elements of the rows that indices, the second tensor, name in a table, the first."""
+def _lookup_numel(read: Sequence[Tensor]) -> int:
+    """Return the number of elements that the indices `read[1]` select from the table `read[0]`."""
     return read[1].numel() * read[0].shape[1]
 
 
 def _shape(tensor: Tensor) -> tuple[int, ...]:
-    """A nested tensor, whose parts have a shape each, has only its number of elements."""
+    """Return the tensor's shape, or `(numel,)` for a nested tensor."""
     return (tensor.numel(),) if tensor.is_nested else tuple(tensor.shape)
 
 
-def _flop_of_nested(op: _Operation, args: Sequence[Any]) -> float:
-    """Part by part, each with its own matrices; a backward has as many again for each gradient that is asked for."""
-    left, right = (args[position] for position in _NESTED_PRODUCTS[op.base])
+def _flop_of_nested(op: _OpInfo, args: Sequence[Any]) -> float:
+    """Return the FLOPs of a nested-tensor matmul. Backward costs as much per requested gradient."""
+    left, right = (args[position] for position in _NESTED_MATMULS[op.base])
     lefts = left.unbind() if left.is_nested else [left]
     rights = right.unbind() if right.is_nested else [right] * len(lefts)
     columns = -2 if op.base.startswith("linear") else -1  # a layer's weight is (out, in)
@@ -177,126 +180,125 @@ def _flop_of_nested(op: _Operation, args: Sequence[Any]) -> float:
     return 2.0 * multiplied * (sum(args[3][:2]) if op.base.endswith("backward") else 1)
 
 
-def _flop(op: _Operation, args: Sequence[Any], kwargs: Mapping[str, Any], named: Mapping[str, Any], out: Any) -> float:
-    if op.base in _NESTED_PRODUCTS and any(t.is_nested for t in _tensors(args)):
+def _flop(
+    op: _OpInfo, args: Sequence[Any], kwargs: Mapping[str, Any], named_args: Mapping[str, Any], out: Any
+) -> float:
+    if op.base in _NESTED_MATMULS and any(t.is_nested for t in _tensors(args)):
         return _flop_of_nested(op, args)
     if op.formula is not None:
         return float(op.formula(*args, **kwargs, out_val=out))
     if op.base in _VECTOR_PRODUCTS:
         return 2.0 * int(args[_VECTOR_PRODUCTS[op.base]].numel())
-    if op.base in _MOVES:
+    if op.base in _DATA_MOVEMENT:
         return 0.0
     if op.base == "_embedding_bag":
-        return float(_looked_up([t for value in named.values() for t in _tensors(value)]))
+        return float(_lookup_numel([t for value in named_args.values() for t in _tensors(value)]))
     if op.base.startswith("_foreach") or op.base.startswith("_fused"):
-        return float(sum(t.numel() for t in _tensors(next(iter(named.values()), ()))))
-    sizes = (t.numel() for value in (*named.values(), out) for t in _tensors(value))
+        return float(sum(t.numel() for t in _tensors(next(iter(named_args.values()), ()))))
+    sizes = (t.numel() for value in (*named_args.values(), out) for t in _tensors(value))
     return float(max(sizes, default=0))
 
 
 def dtype_key(dtype: torch.dtype) -> str:
-    """The key of `Device.flops` at whose rate a type computes."""
+    """Return the key of `Device.flops` that applies to `dtype`."""
     return _DTYPES.get(dtype, "fp32")
 
 
-def _arithmetic(tensors: Sequence[Tensor]) -> str:
-    arithmetic = next((t.dtype for t in tensors if t.is_floating_point() or t.is_complex()), None)
-    if arithmetic is None:
-        arithmetic = tensors[0].dtype if tensors else torch.float32
-    return dtype_key(arithmetic)
+def _compute_dtype(tensors: Sequence[Tensor]) -> str:
+    dtype = next((t.dtype for t in tensors if t.is_floating_point() or t.is_complex()), None)
+    if dtype is None:
+        dtype = tensors[0].dtype if tensors else torch.float32
+    return dtype_key(dtype)
 
 
-def work_of(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None, out: Any) -> Work:
-    """The work of one call, as a dispatch mode sees it: `out = func(*args, **kwargs)`.
+def estimate_op_cost(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None, out: Any) -> OpCost:
+    """Return the cost of the dispatched call `out = func(*args, **kwargs)`.
+
+    The key of the result is `(name, shapes, dtypes)` over all inputs and outputs.
 
     Args:
-        func: the operation, e.g. `torch.ops.aten.mm.default`.
-        args, kwargs: what it was given.
-        out: what it returned.
-
-    The work's key is (name, shapes, dtypes) of what goes in and comes out.
+        func: Operator, e.g. `torch.ops.aten.mm.default`.
+        args, kwargs: Its arguments.
+        out: Its return value.
     """
-    op = _operation(func)
+    op = _get_op_info(func)
     if op.free or (op.base == "ones_like" and out.dim() == 0):
-        return FREE  # a one of no dimension is the gradient that backward starts from, and nobody's work
+        return ZERO_COST  # a scalar `ones_like` is the seed gradient of backward
     kwargs = kwargs or {}
-    named = dict(zip(op.order, args, strict=False)) | dict(kwargs)
-    inputs = [t for value in named.values() for t in _tensors(value)]
+    named_args = dict(zip(op.argument_names, args, strict=False)) | dict(kwargs)
+    inputs = [t for value in named_args.values() for t in _tensors(value)]
     outputs = list(_tensors(out))
-    everything = [*inputs, *outputs]
-    return Work(
+    tensors = [*inputs, *outputs]
+    return OpCost(
         name=op.name,
-        flop=_flop(op, args, kwargs, named, out),
-        nbytes=float(_traffic(op, named, outputs)),
-        dtype=_arithmetic(everything),
+        flop=_flop(op, args, kwargs, named_args, out),
+        nbytes=float(_traffic(op, named_args, outputs)),
+        dtype=_compute_dtype(tensors),
         key=(
             op.name,
-            tuple(_shape(t) for t in everything),
-            tuple(str(t.dtype).removeprefix("torch.") for t in everything),
+            tuple(_shape(t) for t in tensors),
+            tuple(str(t.dtype).removeprefix("torch.") for t in tensors),
         ),
     )
 
 
-_PLAIN = frozenset({int, float, type(None), str, torch.dtype, torch.layout, torch.device, torch.memory_format})
-_LARGEST = 1 << 16  # entries; a program whose shapes never repeat must not fill the memory
+_IGNORED_TYPES = frozenset({int, float, type(None), str, torch.dtype, torch.layout, torch.device, torch.memory_format})
+_MAX_CACHE_SIZE = 1 << 16  # entries; a program whose shapes never repeat must not fill the memory
 
 
-class OpCosts:
-    """`work_of` with a memory, for code that sees every operation: 1 to 5 us where the shapes were seen before.
-
-    May be shared by threads.
-    """
+class OpCostCache:
+    """Memoized `estimate_op_cost`. A hit takes 1 to 5 us. Threads may share an instance."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[Any, ...], Work] = {}
+        self._cache: dict[tuple[Any, ...], OpCost] = {}
 
-    def __call__(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None, out: Any) -> Work:
-        op = _operations.get(id(func)) or _operation(func)
+    def __call__(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None, out: Any) -> OpCost:
+        op = _op_infos.get(id(func)) or _get_op_info(func)
         if op.free:
-            return FREE
-        parts: list[Any] = [id(func)]
+            return ZERO_COST
+        key_parts: list[Any] = [id(func)]
         try:
-            _describe(args, parts)
+            _extend_key(args, key_parts)
             if kwargs:
-                _describe(kwargs.values(), parts)
-            # What an operation changes in place has been described. Else numbers, which are left out, may say how
-            # large the result is; its first tensor tells.
+                _extend_key(kwargs.values(), key_parts)
+            # In-place outputs are already in the key. Otherwise the output size may depend on scalars, which the key
+            # omits, so add the shape of the first output.
             if not op.writes:
                 first = out[0] if type(out) in (tuple, list) and out else out
-                parts.append(first.shape if isinstance(first, Tensor) else None)
+                key_parts.append(first.shape if isinstance(first, Tensor) else None)
         except (RuntimeError, NotImplementedError):  # a sparse tensor has no strides, a nested one no shape
-            return work_of(func, args, kwargs, out)
-        key = tuple(parts)
-        known = self._known.get(key)
-        if known is None:
-            if len(self._known) >= _LARGEST:
-                self._known.clear()
-            known = self._known[key] = work_of(func, args, kwargs, out)
-        return known
+            return estimate_op_cost(func, args, kwargs, out)
+        key = tuple(key_parts)
+        cached = self._cache.get(key)
+        if cached is None:
+            if len(self._cache) >= _MAX_CACHE_SIZE:
+                self._cache.clear()
+            cached = self._cache[key] = estimate_op_cost(func, args, kwargs, out)
+        return cached
 
 
-def _describe(values: Iterable[Any], parts: list[Any]) -> None:
-    """Append what the cost depends on. Numbers are left out: learning rates change at every step and cost nothing."""
+def _extend_key(values: Iterable[Any], key_parts: list[Any]) -> None:
+    """Append tensor metadata to a cache key. Scalars, such as a changing learning rate, are omitted."""
     for value in values:
         kind = type(value)
         if kind is Tensor or kind is nn.Parameter:
-            parts += (value.shape, value.stride(), value.dtype)
-        elif kind in _PLAIN:
+            key_parts += (value.shape, value.stride(), value.dtype)
+        elif kind in _IGNORED_TYPES:
             continue
         elif kind is bool:
-            parts.append(value)
+            key_parts.append(value)
         elif kind is list or kind is tuple:
-            _describe_list(value, parts)
+            _extend_key_with_list(value, key_parts)
         elif isinstance(value, Tensor):
-            parts += (kind, value.shape, value.stride(), value.dtype)
+            key_parts += (kind, value.shape, value.stride(), value.dtype)
 
 
-def _describe_list(values: Sequence[Any], parts: list[Any]) -> None:
+def _extend_key_with_list(values: Sequence[Any], key_parts: list[Any]) -> None:
     first = type(values[0]) if values else int
     if first is int or first is float:
         return
-    parts.append(len(values))
+    key_parts.append(len(values))
     if first is bool:
-        parts += values
+        key_parts += values
     else:
-        _describe(values, parts)
+        _extend_key(values, key_parts)

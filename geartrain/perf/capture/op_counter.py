@@ -1,4 +1,4 @@
-"""What a piece of tensor code costs a device, found by running it on meta tensors: for closed forms."""
+"""Operator costs of tensor code, recorded on meta tensors for the analytical models."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ from typing import Any
 from geartrain.common.cache import Memo
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.perf.capture.accounting import charged_to
-from geartrain.perf.capture.op_cost import FREE, OpCosts
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.compute.compute import OpCost
 
-Price = Callable[[Sequence[Work]], float]
-"""Seconds of work that is done in a row, on the slowest worker."""
+ComputeTimeFn = Callable[[Sequence[OpCost]], float]
+"""Function that returns the seconds a sequence of operators takes on the slowest worker."""
 
-_COSTS = OpCosts()
-_known: Memo[tuple[Work, ...]] = Memo(4096)
+_COSTS = OpCostCache()
+_cache: Memo[tuple[OpCost, ...]] = Memo(4096)
 
 
-class _List(DispatchMode):
+class _OpCostRecorder(DispatchMode):
     def __init__(self) -> None:
         super().__init__()
-        self.works: list[Work] = []
+        self.op_costs: list[OpCost] = []
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        work = _COSTS(func, args, kwargs, out)
-        if work is not FREE:
-            self.works.append(work)
+        op_cost = _COSTS(func, args, kwargs, out)
+        if op_cost is not ZERO_COST:
+            self.op_costs.append(op_cost)
         return out
 
 
-def works_of(run: Callable[[], object], *known_as: Hashable) -> tuple[Work, ...]:
-    """The work of everything that runs inside, operation by operation, as the simulator charges it.
+def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[OpCost, ...]:
+    """Return the cost of each operator that `run` executes, as the simulator would charge it.
 
     Args:
-        run: tensor code.
-        known_as: what its work depends on; what is known already is not run again. Nothing: it is run.
+        run: Tensor code to execute.
+        cache_key: Everything the costs depend on. If omitted, the result is not cached.
     """
-    return _known.get(known_as, lambda: _count(run)) if known_as else _count(run)
+    return _cache.get(cache_key, lambda: _count(run)) if cache_key else _count(run)
 
 
-def _count(run: Callable[[], object]) -> tuple[Work, ...]:
-    with charged_to(None), _List() as listed:
+def _count(run: Callable[[], object]) -> tuple[OpCost, ...]:
+    with charged_to(None), _OpCostRecorder() as recorder:
         run()
-    return tuple(listed.works)
+    return tuple(recorder.works)

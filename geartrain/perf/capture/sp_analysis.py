@@ -1,10 +1,10 @@
-"""Which blocks of a model treat each position of a sequence apart, so that workers can share its positions out.
+"""Detection of the blocks that sequence parallelism can shard along the sequence dimension.
 
-    a block takes and hands on (samples, positions, features)
-    outside of split linear maps it has norms, sums, dropout and other operations that look at one position at a time
+A block qualifies if its input and output have shape `(batch, seq_len, hidden_size)` and, outside its tensor-parallel
+linear layers, it has only position-wise operators such as norms, additions and dropout.
 
-So a transformer's blocks do, and the norm after the last one. A block does not where a linear map stays whole, where
-positions meet outside of attention, or where it adds something of its own to them, such as an embedding of places.
+Transformer blocks and the final norm qualify. A block does not if it has an unsharded linear layer, mixes positions
+outside attention, or adds position-dependent values such as position embeddings.
 
 Source: Korthikanti et al.: Reducing Activation Recomputation in Large Transformer Models (2022, arXiv 2205.05198,
 section 4.2.2).
@@ -20,155 +20,165 @@ from typing import Any
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from geartrain.perf.capture.memory_tracker import memory_of, tensors_in
-from geartrain.perf.workload.spec import SequenceBlock, Split
+from geartrain.perf.capture.memory_tracker import storage_key, tensors_in
+from geartrain.perf.workload.spec import SequenceBlock, TPPair
 
-_EACH = frozenset(
+_POSITIONWISE_OPS = frozenset(
     """
     add add_ sub sub_ mul mul_ div div_ neg pow sqrt rsqrt exp tanh sigmoid relu relu_ gelu silu silu_ clamp where mean
     native_dropout bernoulli_ clone copy_ _to_copy detach alias empty_like zeros_like ones_like
     native_layer_norm _fused_rms_norm
     """.split()  # noqa: SIM905
 )
-"""Operations that can treat positions apart; shapes say whether they do."""
+"""Operators that can be position-wise. The shapes decide whether a call is."""
 
 
-def hidden_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
-    """What a block works on: the first tensor of (samples, positions, features) that it is given."""
-    given = (*args, *kwargs.values())
-    return next((one for one in given if isinstance(one, Tensor) and one.dim() == 3 and one.is_floating_point()), None)
+def input_hidden_states(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
+    """Return the first floating-point argument of shape `(batch, seq_len, hidden_size)`, or None."""
+    inputs = (*args, *kwargs.values())
+    return next(
+        (item for item in inputs if isinstance(item, Tensor) and item.dim() == 3 and item.is_floating_point()), None
+    )
 
 
-def handed_on(output: Any) -> Any:
-    """What a block hands on: what it returns, or the first of it."""
+def output_hidden_states(output: Any) -> Any:
+    """Return a block's output, or its first element if it is a tuple."""
     return output[0] if isinstance(output, tuple) else output
 
 
 @dataclass(eq=False)
-class _Block:
-    """A call of a block.
+class _BlockCall:
+    """One call of a block during the analysis.
 
     Attributes:
-        taken: what it works on.
-        after: the block that made that.
-        live: the memory of what depends on it position by position.
-        columns, rows: the linear maps that took it, and those that gave it back.
-        parameters: those that met it.
-        apart: whether it has treated positions apart so far.
-        whole: whether something else than a later block's positions needs what it handed on.
+        hidden: Input hidden states.
+        producer: Block that produced `hidden`.
+        live: Storages that depend position-wise on `hidden`.
+        columns, rows: Linear layers that enter and leave a tensor-parallel region.
+        parameters: Parameters applied to the hidden states.
+        is_positionwise: Whether all operators so far were position-wise.
+        needs_full_output: Whether anything but a later sequence-parallel block reads the output.
     """
 
     name: str
-    taken: Tensor
-    after: _Block | None
+    hidden: Tensor
+    producer: _BlockCall | None
     live: set[StorageWeakRef]
     columns: set[str] = field(default_factory=set)
     rows: set[str] = field(default_factory=set)
     parameters: list[str] = field(default_factory=list)
-    apart: bool = True
-    whole: bool = False
+    is_positionwise: bool = True
+    needs_full_output: bool = False
 
 
-class Positions:
-    """Told of all that a model does, it finds such blocks.
+class SequenceParallelAnalysis:
+    """Observes a forward pass and finds the blocks that support sequence parallelism.
 
     Args:
-        model: on the meta device.
+        model: Model on the meta device.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._parameters = {memory_of(parameter): name for name, parameter in model.named_parameters()}
-        self._blocks: list[_Block] = []
-        self._made: dict[StorageWeakRef, _Block] = {}
-        self._here: _Block | None = None
+        self._parameters = {storage_key(parameter): name for name, parameter in model.named_parameters()}
+        self._blocks: list[_BlockCall] = []
+        self._producers: dict[StorageWeakRef, _BlockCall] = {}
+        self._current: _BlockCall | None = None
 
-    def enter(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """A block runs."""
-        taken = hidden_of(args, kwargs)
-        if taken is not None:
-            self._here = _Block(name, taken, self._made.get(memory_of(taken)), {memory_of(taken)})
-            self._blocks.append(self._here)
+    def enter_block(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Record the start of a block's forward pass."""
+        hidden = input_hidden_states(args, kwargs)
+        if hidden is not None:
+            self._current = _BlockCall(name, hidden, self._producers.get(storage_key(hidden)), {storage_key(hidden)})
+            self._blocks.append(self._current)
 
-    def leave(self, output: Any) -> None:
-        """It has run."""
-        block, self._here = self._here, None
+    def exit_block(self, output: Any) -> None:
+        """Record the output of the current block."""
+        block, self._current = self._current, None
         if block is None:
             return
-        made = handed_on(output)
-        others = [memory_of(one) for one in tensors_in(output) if one is not made]
-        alike = isinstance(made, Tensor) and made.shape == block.taken.shape and memory_of(made) in block.live
-        if alike and block.live.isdisjoint(others):
-            self._made[memory_of(made)] = block
+        produced = output_hidden_states(output)
+        others = [storage_key(item) for item in tensors_in(output) if item is not produced]
+        keeps_shape = (
+            isinstance(produced, Tensor)
+            and produced.shape == block.hidden.shape
+            and storage_key(produced) in block.live
+        )
+        if keeps_shape and block.live.isdisjoint(others):
+            self._producers[storage_key(produced)] = block
         else:
-            block.apart = False
+            block.is_positionwise = False
 
-    def into_map(self, name: str, given: Any, inside: bool) -> None:
-        """A linear map runs; `inside` says whether it takes what split ones have made."""
-        block = self._here
-        for tensor in tensors_in(given):
-            key = memory_of(tensor)
-            self._needs_whole(key)
-            if block is not None and inside:
+    def enter_linear(self, name: str, inputs: Any, input_is_sharded: bool) -> None:
+        """Record the start of a linear layer's forward pass."""
+        block = self._current
+        for tensor in tensors_in(inputs):
+            key = storage_key(tensor)
+            self._mark_needs_full_output(key)
+            if block is not None and input_is_sharded:
                 block.rows.add(name)
             elif block is not None and key in block.live:
                 block.columns.add(name)
-                block.apart &= tensor.shape[:2] == block.taken.shape[:2]
+                block.is_positionwise &= tensor.shape[:2] == block.hidden.shape[:2]
 
-    def out_of_map(self, name: str, output: Tensor) -> None:
-        """It has run."""
-        if self._here is not None and name in self._here.rows:
-            self._here.live.add(memory_of(output))
+    def exit_linear(self, name: str, output: Tensor) -> None:
+        """Record the output of a linear layer."""
+        if self._current is not None and name in self._current.rows:
+            self._current.live.add(storage_key(output))
 
-    def seen(self, operation: str, given: Mapping[StorageWeakRef, Tensor], result: Any, inside: bool) -> None:
-        """An operation outside of linear maps; `inside` says whether it takes what split ones have made."""
-        for key in given:
-            self._needs_whole(key)
-        block = self._here
-        if block is None or block.live.isdisjoint(given):
+    def record_op(
+        self, operation: str, inputs: Mapping[StorageWeakRef, Tensor], result: Any, input_is_sharded: bool
+    ) -> None:
+        """Record an operator that runs outside any linear layer."""
+        for key in inputs:
+            self._mark_needs_full_output(key)
+        block = self._current
+        if block is None or block.live.isdisjoint(inputs):
             return
-        for key, tensor in given.items():
+        for key, tensor in inputs.items():
             if tensor.dim() and key not in block.live:
                 name = self._parameters.get(key)
-                block.apart &= name is not None and tensor.dim() == 1
+                block.is_positionwise &= name is not None and tensor.dim() == 1
                 block.parameters += [name] if name is not None and name not in block.parameters else []
-        made = [tensor for tensor in tensors_in(result) if tensor.numel()]
-        block.apart &= operation in _EACH and not inside
-        block.apart &= all(tensor.shape[:2] == block.taken.shape[:2] for tensor in made)
-        block.live.update(map(memory_of, made))
+        produced = [tensor for tensor in tensors_in(result) if tensor.numel()]
+        block.is_positionwise &= operation in _POSITIONWISE_OPS and not input_is_sharded
+        block.is_positionwise &= all(tensor.shape[:2] == block.hidden.shape[:2] for tensor in produced)
+        block.live.update(map(storage_key, produced))
 
-    def _needs_whole(self, key: StorageWeakRef) -> None:
-        """Who takes what a block has handed on, and is no later block that works on it, needs all of it."""
-        maker = self._made.get(key)
-        if maker is not None and (self._here is None or key not in self._here.live):
-            maker.whole = True
+    def _mark_needs_full_output(self, key: StorageWeakRef) -> None:
+        """Mark a block output as needed unsharded, unless a later block reads it as hidden states."""
+        producer = self._producers.get(key)
+        if producer is not None and (self._current is None or key not in self._current.live):
+            producer.needs_full_output = True
 
-    def found(self, splits: Sequence[Split], result: Any) -> tuple[SequenceBlock, ...]:
-        """The blocks, given what the model returned and the linear maps that can be split."""
+    def sequence_blocks(self, tp_pairs: Sequence[TPPair], result: Any) -> tuple[SequenceBlock, ...]:
+        """Return the sequence-parallel blocks, given the TP pairs and the model's output."""
         for tensor in tensors_in(result):
-            self._needs_whole(memory_of(tensor))
-        columns, rows = ({name for split in splits for name in getattr(split, way)} for way in ("columns", "rows"))
-        often = Counter(block.name for block in self._blocks)
+            self._mark_needs_full_output(storage_key(tensor))
+        columns, rows = ({name for split in tp_pairs for name in getattr(split, side)} for side in ("columns", "rows"))
+        call_counts = Counter(block.name for block in self._blocks)
 
-        def is_good(block: _Block) -> bool:
-            maps = block.columns | block.rows
-            mine = [split for split in splits if maps & {*split.columns, *split.rows}]
-            together = all({*split.columns} <= block.columns and {*split.rows} <= block.rows for split in mine)
+        def is_shardable(block: _BlockCall) -> bool:
+            linears = block.columns | block.rows
+            block_pairs = [split for split in tp_pairs if linears & {*split.columns, *split.rows}]
+            pairs_complete = all(
+                {*split.columns} <= block.columns and {*split.rows} <= block.rows for split in block_pairs
+            )
             split = block.columns <= columns and block.rows <= rows
-            return block.apart and together and split and often[block.name] == 1
+            return block.is_positionwise and pairs_complete and split and call_counts[block.name] == 1
 
-        good = set(filter(is_good, self._blocks))
+        shardable = set(filter(is_shardable, self._blocks))
         for block in self._blocks:
-            if block.after is not None and block not in good:
-                block.after.whole = True
+            if block.producer is not None and block not in shardable:
+                block.producer.needs_full_output = True
         return tuple(
             SequenceBlock(
                 module=block.name,
-                positions=block.taken.shape[1],
-                width=block.taken.shape[2],
-                after=block.after.name if block.after in good else "",
-                whole=block.whole,
+                seq_len=block.hidden.shape[1],
+                hidden_size=block.hidden.shape[2],
+                producer=block.producer.name if block.producer in shardable else "",
+                needs_full_output=block.needs_full_output,
                 parameters=tuple(block.parameters),
             )
             for block in self._blocks
-            if block in good
+            if block in shardable
         )

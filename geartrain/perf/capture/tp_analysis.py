@@ -1,11 +1,11 @@
-"""Which linear maps of a model tensor parallelism can split, found by following what each returns.
+"""Dataflow analysis that finds the linear layers that tensor parallelism can shard.
 
-    columns    a map whose input is whole: each worker has some of its outputs
-    between    what works on each feature or head apart: elementwise, products of heads, softmax of scores
-    rows       a map that takes those outputs: each worker multiplies its own, and the sum over workers is whole again
+    column-parallel    the input is replicated, and each rank computes a slice of the output features
+    in between         operators independent per feature or head: elementwise, per-head matmuls, attention softmax
+    row-parallel       each rank multiplies its slice, and an all-reduce restores the full output
 
-So attention splits into heads, and two maps with a function between them into features. A map whose outputs meet
-something whole before the next one, or are normalised, returned or added to a residual, stays whole.
+Attention is thus sharded by head and an MLP by feature. A layer stays unsharded if, before the next linear layer, its
+output is combined with an unsharded tensor, normalized, returned or added to a residual.
 
 Source: Shoeybi et al.: Megatron-LM (2019, arXiv 1909.08053, section 3).
 """
@@ -22,11 +22,11 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.perf.capture.blocks import block_names
-from geartrain.perf.capture.memory_tracker import memory_of, tensors_in
-from geartrain.perf.capture.sp_analysis import Positions
-from geartrain.perf.workload.spec import SequenceBlock, Split
+from geartrain.perf.capture.memory_tracker import storage_key, tensors_in
+from geartrain.perf.capture.sp_analysis import SequenceParallelAnalysis
+from geartrain.perf.workload.spec import SequenceBlock, TPPair
 
-_APART = frozenset(
+_SHARDABLE_OPS = frozenset(
     """
     add add_ sub mul mul_ div div_ neg pow sqrt rsqrt exp tanh sigmoid relu relu_ gelu silu silu_ hardtanh clamp where
     native_dropout bernoulli_ masked_fill masked_fill_ _softmax bmm baddbmm clone copy_ _to_copy detach alias view
@@ -36,142 +36,154 @@ _APART = frozenset(
     _scaled_dot_product_efficient_attention _flash_attention_forward
     """.split()  # noqa: SIM905
 )
-"""Operations that treat features or heads apart."""
+"""Operators that treat features or heads independently."""
 
 
-def splits_and_blocks(model: nn.Module, run: Callable[[], Any]) -> tuple[tuple[Split, ...], tuple[SequenceBlock, ...]]:
-    """What workers can share out of a model: see this module, and for the blocks `geartrain.perf.capture.sp_analysis`.
+def analyze_tensor_parallelism(
+    model: nn.Module, run: Callable[[], Any]
+) -> tuple[tuple[TPPair, ...], tuple[SequenceBlock, ...]]:
+    """Return the model's TP pairs, in execution order, and its sequence-parallel blocks.
+
+    See this module and `geartrain.perf.capture.sp_analysis` for the rules.
 
     Args:
-        model: on the meta device.
-        run: its forward on a few samples.
-
-    Returns groups of linear maps that can be split together, in the order in which they run, and the blocks whose
-    positions can be shared out besides.
+        model: Model on the meta device.
+        run: Callable that runs its forward pass on a small batch.
     """
-    positions = Positions(model)
-    flow = _Flow(model, positions)
+    sp_analysis = SequenceParallelAnalysis(model)
+    flow = _LinearDataflow(model, sp_analysis)
     blocks = [(name, model.get_submodule(name)) for name in block_names(model)]
     hooks: list[Any] = [
         module.register_forward_pre_hook(
-            lambda _, args, kwargs, name=name: positions.enter(name, args, kwargs), with_kwargs=True
+            lambda _, args, kwargs, name=name: sp_analysis.enter_block(name, args, kwargs), with_kwargs=True
         )
         for name, module in blocks
     ]
     for name, module in model.named_modules():
         if type(module) is nn.Linear:
-            hooks.append(module.register_forward_pre_hook(lambda _, given, name=name: flow.enter(name, given)))
-            hooks.append(module.register_forward_hook(lambda _, given, output, name=name: flow.leave(name, output)))
-    hooks += [module.register_forward_hook(lambda _, given, output: positions.leave(output)) for _, module in blocks]
+            hooks.append(module.register_forward_pre_hook(lambda _, inputs, name=name: flow.enter(name, inputs)))
+            hooks.append(module.register_forward_hook(lambda _, inputs, output, name=name: flow.leave(name, output)))
+    hooks += [
+        module.register_forward_hook(lambda _, inputs, output: sp_analysis.exit_block(output)) for _, module in blocks
+    ]
     try:
         with torch.no_grad(), flow:
             result = run()
     finally:
         for hook in hooks:
             hook.remove()
-    splits = flow.splits(result)
-    return splits, positions.found(splits, result)
+    tp_pairs = flow.tp_pairs(result)
+    return tp_pairs, sp_analysis.sequence_blocks(tp_pairs, result)
 
 
-class _Flow(DispatchMode):
-    """Follows outputs of linear maps whose input was whole.
+class _LinearDataflow(DispatchMode):
+    """Dispatch mode that tracks the outputs of candidate column-parallel linear layers.
 
     Attributes:
-        taken: map -> the maps whose outputs it takes.
-        mixed: maps whose outputs are needed whole.
+        input_sources: For each linear layer, the layers whose outputs it consumes.
+        unshardable: Layers whose outputs are needed unsharded.
     """
 
-    def __init__(self, model: nn.Module, positions: Positions) -> None:
+    def __init__(self, model: nn.Module, sp_analysis: SequenceParallelAnalysis) -> None:
         super().__init__()
-        self._model, self._positions = model, positions
-        self.taken: dict[str, frozenset[str]] = {}
-        self.mixed = set[str]()
-        self._constant = {memory_of(tensor) for tensor in (*model.parameters(), *model.buffers())}
-        self._from: dict[StorageWeakRef, frozenset[str]] = {}
-        self._pieces: dict[str, int] = {}
-        self._inside: frozenset[str] | None = None
+        self._model, self._sp_analysis = model, sp_analysis
+        self.input_sources: dict[str, frozenset[str]] = {}
+        self.unshardable = set[str]()
+        self._constant = {storage_key(tensor) for tensor in (*model.parameters(), *model.buffers())}
+        self._sources_by_storage: dict[StorageWeakRef, frozenset[str]] = {}
+        self._num_heads: dict[str, int] = {}
+        self._current_sources: frozenset[str] | None = None
 
-    def enter(self, name: str, given: Any) -> None:
-        """A linear map runs; what it makes is split, unless its input was."""
-        sources = self._sources(given)
-        self._positions.into_map(name, given, bool(sources))
-        self.mixed |= {name} if name in self.taken else set()  # a map that runs twice
-        self.taken[name] = sources
-        self._inside = frozenset() if sources else frozenset({name})
+    def enter(self, name: str, inputs: Any) -> None:
+        """Record the start of a linear layer. Its output is sharded unless its input is."""
+        sources = self._sources(inputs)
+        self._sp_analysis.enter_linear(name, inputs, bool(sources))
+        self.unshardable |= {name} if name in self.input_sources else set()  # a layer that runs twice
+        self.input_sources[name] = sources
+        self._current_sources = frozenset() if sources else frozenset({name})
 
-    def _into_heads(self, given: list[Tensor], result: Any, sources: frozenset[str]) -> None:
-        """Features that become heads can be shared out by heads only."""
+    def _record_head_view(self, inputs: list[Tensor], result: Any, sources: frozenset[str]) -> None:
+        """Record a reshape into attention heads, which restricts sharding to head boundaries."""
         for tensor in tensors_in(result):
-            if tensor.dim() > 2 and given and tensor.shape[-2] * tensor.shape[-1] == given[0].shape[-1]:
+            if tensor.dim() > 2 and inputs and tensor.shape[-2] * tensor.shape[-1] == inputs[0].shape[-1]:
                 for name in sources:
-                    self._pieces[name] = math.gcd(self._pieces.get(name, 0), tensor.shape[-2])
+                    self._num_heads[name] = math.gcd(self._num_heads.get(name, 0), tensor.shape[-2])
 
     def leave(self, name: str, output: Tensor) -> None:
-        """It has run."""
-        self._inside = None
-        self._positions.out_of_map(name, output)
+        """Record the output of a linear layer."""
+        self._current_sources = None
+        self._sp_analysis.exit_linear(name, output)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        given = {memory_of(tensor): tensor for tensor in tensors_in((args, kwargs or {}))}
+        inputs = {storage_key(tensor): tensor for tensor in tensors_in((args, kwargs or {}))}
         result = func(*args, **(kwargs or {}))
-        sources = self._inside
+        sources = self._current_sources
         if sources is None:
-            sources, name = frozenset().union(*(self._from.get(key, frozenset()) for key in given)), _name(func)
-            self._positions.seen(name, given, result, bool(sources))
+            sources, name = (
+                frozenset().union(*(self._sources_by_storage.get(key, frozenset()) for key in inputs)),
+                _op_name(func),
+            )
+            self._sp_analysis.record_op(name, inputs, result, bool(sources))
             if sources:
-                split = next(tensor for key, tensor in given.items() if self._from.get(key))
-                whole = any(
-                    not self._from.get(key, sources) and not _for_all_heads(tensor, split)
-                    for key, tensor in given.items()
+                sharded = next(tensor for key, tensor in inputs.items() if self._sources_by_storage.get(key))
+                has_unsharded_input = any(
+                    not self._sources_by_storage.get(key, sources) and not _broadcasts_over_heads(tensor, sharded)
+                    for key, tensor in inputs.items()
                 )
-                if whole or name not in _APART:
-                    self.mixed |= sources
+                if has_unsharded_input or name not in _SHARDABLE_OPS:
+                    self.unshardable |= sources
                 if "view" in name:
-                    self._into_heads([*given.values()], result, sources)
+                    self._record_head_view([*inputs.values()], result, sources)
         for tensor in tensors_in(result):
-            key = memory_of(tensor)
-            if key not in given and key not in self._constant:
-                self._from[key] = sources
+            key = storage_key(tensor)
+            if key not in inputs and key not in self._constant:
+                self._sources_by_storage[key] = sources
         return result
 
     def _sources(self, value: Any) -> frozenset[str]:
-        return frozenset().union(*(self._from.get(memory_of(tensor), frozenset()) for tensor in tensors_in(value)))
+        return frozenset().union(
+            *(self._sources_by_storage.get(storage_key(tensor), frozenset()) for tensor in tensors_in(value))
+        )
 
-    def _tied(self) -> set[str]:
-        """Maps whose weight others have, too: it would have to be split in the same way everywhere."""
-        homes = dict[int, list[str]]()
+    def _tied_modules(self) -> set[str]:
+        """Return the modules with tied weights, which would all have to be sharded identically."""
+        owners = dict[int, list[str]]()
         for name, parameter in self._model.named_parameters(remove_duplicate=False):
-            homes.setdefault(id(parameter), []).append(name.rpartition(".")[0])
-        return {name for names in homes.values() if len(names) > 1 for name in names}
+            owners.setdefault(id(parameter), []).append(name.rpartition(".")[0])
+        return {name for names in owners.values() if len(names) > 1 for name in names}
 
-    def _outputs(self, name: str) -> int:
+    def _out_features(self, name: str) -> int:
         features: int = self._model.get_submodule(name).out_features  # type: ignore[assignment]
         return features
 
-    def splits(self, result: Any) -> tuple[Split, ...]:
-        """The groups, given what the model returned."""
-        mixed = self.mixed | self._sources(result) | self._tied()
+    def tp_pairs(self, result: Any) -> tuple[TPPair, ...]:
+        """Return the groups of column- and row-parallel layers, given the model's output."""
+        unshardable = self.unshardable | self._sources(result) | self._tied_modules()
         groups = dict[frozenset[str], list[str]]()
-        for name, sources in self.taken.items():
+        for name, sources in self.input_sources.items():
             if sources:
                 groups.setdefault(sources, []).append(name)
-        alone = {name for sources in groups for name in sources if sum(name in other for other in groups) > 1}
+        in_several_groups = {
+            name for sources in groups for name in sources if sum(name in other for other in groups) > 1
+        }
         return tuple(
-            Split(
-                columns=tuple(name for name in self.taken if name in sources),
+            TPPair(
+                columns=tuple(name for name in self.input_sources if name in sources),
                 rows=tuple(rows),
-                pieces=math.gcd(*(self._pieces.get(name, 0) for name in sources), *map(self._outputs, sources)),
+                num_slices=math.gcd(
+                    *(self._num_heads.get(name, 0) for name in sources), *map(self._out_features, sources)
+                ),
             )
             for sources, rows in groups.items()
-            if not sources & (mixed | alone) and not mixed & {*rows}
+            if not sources & (unshardable | in_several_groups) and not unshardable & {*rows}
         )
 
 
-def _name(func: Any) -> str:
+def _op_name(func: Any) -> str:
     name: str = func.overloadpacket.__name__
     return name
 
 
-def _for_all_heads(tensor: Tensor, like: Tensor) -> bool:
-    """Whether a tensor is the same for all heads of (samples, heads, ..., ...), as a mask or an angle is."""
+def _broadcasts_over_heads(tensor: Tensor, like: Tensor) -> bool:
+    """Return whether `tensor`, e.g. a mask, broadcasts over dim 1 of `like`: `(batch, heads, *, *)`."""
     return tensor.dim() == 0 or (like.dim() == 4 and (tensor.dim() < 3 or tensor.shape[-3] == 1))

@@ -1,7 +1,6 @@
-"""Models that cannot be traced on shapes alone: which line of the user's stops it, and what to do.
+"""Error messages that point to the user code that cannot be traced, and suggest a fix.
 
-A traced step has tensors with shapes and no numbers. What a model does may depend on shapes; it may not depend on
-values.
+Tracing runs on meta tensors, so a model may depend on tensor shapes but not on values.
 """
 
 from __future__ import annotations
@@ -12,39 +11,43 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from geartrain.common.errors import GeartrainError, TaskError
-from geartrain.common.usercode.stack_frames import is_users, places_of_error
+from geartrain.common.usercode.stack_frames import is_user_file, user_traceback
 
-_VALUES = (
+_VALUE_ACCESS_ERRORS = (
     "cannot be called on meta tensors",
     "Cannot copy out of meta tensor",
     "convert meta device type tensor to numpy",
 )
-_SIZES = ("raises unimplemented by default", "aten::_unique", "repeat_interleave a meta tensor without output_size")
+_DYNAMIC_SHAPE_ERRORS = (
+    "raises unimplemented by default",
+    "aten::_unique",
+    "repeat_interleave a meta tensor without output_size",
+)
 _BRANCHES = ("if ", "elif ", "while ", "assert ")
 
 
 @contextmanager
-def explained(name: str) -> Iterator[None]:
-    """Around what runs a model on shapes alone: its errors become a TaskError with the line that they come from.
+def explain_trace_errors(name: str) -> Iterator[None]:
+    """Convert errors raised on meta tensors into a `TaskError` that names the offending line.
 
     Args:
-        name: of the model, for messages about what has no line of the user's.
+        name: Model name, shown if the traceback contains no user code.
     """
     try:
         yield
     except GeartrainError:
         raise
     except Exception as error:
-        place, text = _line(error)
-        raise TaskError(f"{place or name}: {_reason(error, text)}") from error
+        location, text = _user_source_line(error)
+        raise TaskError(f"{location or name}: {_reason(error, text)}") from error
 
 
-def _line(error: Exception) -> tuple[str, str]:
-    """("file.py:41", "the text of that line") of the innermost one that is the user's own, if any."""
-    found = [place for place in places_of_error(error) if is_users(place[0])]
-    if not found:
+def _user_source_line(error: Exception) -> tuple[str, str]:
+    """Return `("file.py:41", source text)` for the innermost user frame, or two empty strings."""
+    user_frames = [location for location in user_traceback(error) if is_user_file(location[0])]
+    if not user_frames:
         return "", ""
-    filename, line, _ = found[-1]
+    filename, line, _ = user_frames[-1]
     return f"{Path(filename).name}:{line}", linecache.getline(filename, line).strip()
 
 
@@ -54,22 +57,20 @@ def _reason(error: Exception, text: str) -> str:
         return (
             f"a tensor of this step would be larger than any memory; give smaller options ({message.splitlines()[0]})"
         )
-    shown = f'"{text}" ' if text else "it "
-    if any(part in message for part in _VALUES):
+    subject = f'"{text}" ' if text else "it "
+    if any(part in message for part in _VALUE_ACCESS_ERRORS):
         if text.startswith(_BRANCHES):
             return (
-                f"{shown}decides by the values of a tensor, and a traced step has shapes only; "
+                f"{subject}decides by the values of a tensor, and a traced step has shapes only; "
                 "use torch.where, or give the branch as an option"
             )
         return (
-            f"{shown}takes a number out of a tensor, and a traced step has shapes only; "
+            f"{subject}takes a number out of a tensor, and a traced step has shapes only; "
             "keep it a tensor, or give the number as an option"
         )
-    if any(part in message for part in _SIZES):
+    if any(part in message for part in _DYNAMIC_SHAPE_ERRORS):
         return (
-            f"{shown}has a result whose size depends on the values of a tensor, and a traced step has shapes only; "
+            f"{subject}has a result whose size depends on the values of a tensor, and a traced step has shapes only; "
             "use a mask of fixed size (torch.where, multiplication), or give the size as an option"
         )
-    return (
-        f"{shown}fails on a step of shapes alone: {type(error).__name__}: {message.splitlines()[0] if message else ''}"
-    )
+    return f"{subject}fails on a step of shapes alone: {type(error).__name__}: {message.splitlines()[0] if message else ''}"

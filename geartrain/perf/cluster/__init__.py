@@ -1,8 +1,8 @@
-"""Clusters: machines, devices and wires as plain values; their links and routes; who runs where."""
+"""Cluster descriptions: nodes, devices, links, routes and the placement of ranks."""
 
-from geartrain.perf.cluster.events import Action, PlannedEvent, Recovery
+from geartrain.perf.cluster.events import FaultAction, InjectedFault, Recovery
 from geartrain.perf.cluster.load import (
-    Preset,
+    PresetSummary,
     dump_cluster,
     list_devices,
     list_presets,
@@ -12,28 +12,28 @@ from geartrain.perf.cluster.load import (
     parse_cluster,
 )
 from geartrain.perf.cluster.measured import CollectiveTime, Measurements, PairTime, bus_factor, origin_of
-from geartrain.perf.cluster.overrides import NodeOverride, Overrides, PairOverride, Straggler, WireOverride
-from geartrain.perf.cluster.placement import Pace, Placement, ServicePlace
+from geartrain.perf.cluster.overrides import LinkOverride, NodeOverride, Overrides, PairOverride, Straggler
+from geartrain.perf.cluster.placement import DeviceSpeed, Placement, ServicePlacement
 from geartrain.perf.cluster.spec import (
     Cluster,
-    Collectives,
+    CollectivesConfig,
     Device,
     Host,
+    LinkSpec,
     Matrix,
     NodeGroup,
     Star,
     Switched,
     Transport,
     TwoLevel,
-    Wire,
 )
-from geartrain.perf.cluster.topology import SWITCH, Link, Route, Topology, build
+from geartrain.perf.cluster.topology import SWITCH, Link, Route, Topology, build_topology
 
 __all__ = [
-    "Action",
+    "FaultAction",
     "Cluster",
     "CollectiveTime",
-    "Collectives",
+    "CollectivesConfig",
     "Device",
     "Host",
     "Link",
@@ -42,25 +42,25 @@ __all__ = [
     "NodeGroup",
     "NodeOverride",
     "Overrides",
-    "Pace",
+    "DeviceSpeed",
     "PairOverride",
     "PairTime",
     "Placement",
-    "PlannedEvent",
-    "Preset",
+    "InjectedFault",
+    "PresetSummary",
     "Recovery",
     "Route",
     "SWITCH",
-    "ServicePlace",
+    "ServicePlacement",
     "Star",
     "Straggler",
     "Switched",
     "Topology",
     "Transport",
     "TwoLevel",
-    "Wire",
-    "WireOverride",
-    "build",
+    "LinkSpec",
+    "LinkOverride",
+    "build_topology",
     "bus_factor",
     "dump_cluster",
     "list_devices",

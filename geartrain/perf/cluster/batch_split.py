@@ -1,4 +1,4 @@
-"""How a global batch is dealt: in equal shares, or in proportion to speed, so that unequal devices end together."""
+"""Splitting of a global batch, evenly or by speed so that unequal devices finish together."""
 
 from __future__ import annotations
 
@@ -6,62 +6,68 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-Shard = Callable[[int, int], tuple[int, int]]
-"""(worker, number of workers) -> (number of its share, how many there are); see `Strategy.data_shard`."""
+DataShardFn = Callable[[int, int], tuple[int, int]]
+"""Function from `(rank, num_workers)` to `(shard index, num_shards)`; see `Strategy.data_shard`."""
 
 
-def own(rank: int, num_workers: int) -> tuple[int, int]:
-    """Every worker has a share of its own."""
+def shard_per_rank(rank: int, num_workers: int) -> tuple[int, int]:
+    """Assign each worker its own data shard."""
     return rank, num_workers
 
 
-def equal(batch: int, parts: int, index: int) -> int:
-    """Samples of one of so many shares; the first `batch % parts` have one more."""
-    return batch // parts + (index < batch % parts)
+def even_split_size(batch: int, num_shards: int, index: int) -> int:
+    """Return the size of shard `index`. The first `batch % num_shards` shards get one extra sample."""
+    return batch // num_shards + (index < batch % num_shards)
 
 
-def passes(shares: Sequence[int], count: int) -> list[tuple[int, list[int]]]:
-    """The samples of each share in each of so many passes: (how many passes are alike, samples); the last pass is last.
+def microbatch_sizes(local_batch_sizes: Sequence[int], count: int) -> list[tuple[int, list[int]]]:
+    """Split each local batch into `count` micro-batches.
+
+    Return `(repetitions, micro-batch size per shard)` for each run of equal accumulation steps, in order.
 
     Example:
-        >>> passes([10, 9], 4)
+        >>> microbatch_sizes([10, 9], 4)
         [(1, [3, 3]), (1, [3, 2]), (2, [2, 2])]
     """
-    alike = Counter(tuple(equal(share, count, index) for share in shares) for index in range(count))
-    return [(times, list(samples)) for samples, times in alike.items()]
+    size_counts = Counter(
+        tuple(even_split_size(size, count, index) for size in local_batch_sizes) for index in range(count)
+    )
+    return [(times, list(samples)) for samples, times in size_counts.items()]
 
 
-def proportional(batch: int, speeds: Sequence[float]) -> list[int]:
-    """A batch dealt in proportion to speeds by largest remainder; nobody is left without a sample.
+def split_proportionally(batch: int, speeds: Sequence[float]) -> list[int]:
+    """Split `batch` in proportion to `speeds` by largest remainder, with at least one sample each.
 
     Example:
-        >>> proportional(10, [1.0, 2.0, 1.0])
+        >>> split_proportionally(10, [1.0, 2.0, 1.0])
         [3, 5, 2]
     """
     exact = [batch * speed / sum(speeds) for speed in speeds]
-    dealt = [int(part) for part in exact]
-    by_remainder = sorted(range(len(speeds)), key=lambda worker: (dealt[worker] - exact[worker], worker))
-    for worker in by_remainder[: batch - sum(dealt)]:
-        dealt[worker] += 1
-    while 0 in dealt:
-        dealt[dealt.index(max(dealt))] -= 1
-        dealt[dealt.index(0)] += 1
-    return dealt
+    sizes = [int(part) for part in exact]
+    by_remainder = sorted(range(len(speeds)), key=lambda worker: (sizes[worker] - exact[worker], worker))
+    for worker in by_remainder[: batch - sum(sizes)]:
+        sizes[worker] += 1
+    while 0 in sizes:
+        sizes[sizes.index(max(sizes))] -= 1
+        sizes[sizes.index(0)] += 1
+    return sizes
 
 
-def shares(batch: int, nodes: Sequence[int], speeds: Sequence[float] | None = None, shard: Shard = own) -> list[int]:
-    """Samples of each share of a batch; one that several workers have in common is as slow as the slowest of them.
+def split_global_batch(
+    batch: int, nodes: Sequence[int], speeds: Sequence[float] | None = None, shard: DataShardFn = shard_per_rank
+) -> list[int]:
+    """Return the batch size of each data shard. A shard is as fast as its slowest worker.
 
     Args:
-        nodes: of each worker.
-        speeds: of each node; None deals equal shares.
-        shard: which share a worker has.
+        nodes: Node index of each worker.
+        speeds: Speed of each node, or None to split evenly.
+        shard: Function that assigns workers to data shards.
     """
-    places = [shard(rank, len(nodes)) for rank in range(len(nodes))]
-    parts = places[0][1]
+    assignments = [shard(rank, len(nodes)) for rank in range(len(nodes))]
+    num_shards = assignments[0][1]
     if speeds is None:
-        return [equal(batch, parts, index) for index in range(parts)]
-    slowest = [math.inf] * parts
-    for node, (index, _) in zip(nodes, places, strict=True):
+        return [even_split_size(batch, num_shards, index) for index in range(num_shards)]
+    slowest = [math.inf] * num_shards
+    for node, (index, _) in zip(nodes, assignments, strict=True):
         slowest[index] = min(slowest[index], speeds[node])
-    return proportional(batch, slowest)
+    return split_proportionally(batch, slowest)

@@ -1,7 +1,6 @@
-"""Which machines and links a planned event happens to.
+"""Resolution of the nodes and links that an injected fault affects.
 
-An event that names several happens to each of them by itself: one drawn at random has times of its own for each machine
-or wire.
+A fault with several targets applies to each independently: random times are drawn per node or link.
 """
 
 from __future__ import annotations
@@ -11,18 +10,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from geartrain.common.errors import UnknownName
-from geartrain.perf.cluster.events import PlannedEvent
+from geartrain.common.errors import UnknownNameError
+from geartrain.perf.cluster.events import InjectedFault
 
 _LEAF = re.compile(r"switch/leaf-(\d{1,9})(?:\.(up|down))?")
 
 
-class Machines(Protocol):
-    """What must be known of a cluster."""
+class NodeDirectory(Protocol):
+    """The part of the `Cluster` interface needed to resolve node and link names."""
 
     @property
-    def joined_by(self) -> str:
-        """The kind of its topology."""
+    def topology_kind(self) -> str:
+        """The kind of the cluster's topology: "star", "two_level" or "matrix"."""
 
     def find(self, ref: int | str) -> range: ...
 
@@ -30,13 +29,13 @@ class Machines(Protocol):
 
 
 @dataclass(frozen=True)
-class Target:
-    """One machine, or the links of one wire.
+class FaultTarget:
+    """A node, or the directed links of one connection, that a fault affects.
 
     Attributes:
-        name: as in reports, like "node-3" or "node-3.up".
-        nodes: the machine, or those that the wire belongs to; none for that of a leaf switch.
-        links: a pattern that the names of the links match; None for a machine.
+        name: Name shown in reports, such as "node-3" or "node-3.up".
+        nodes: The node, or the nodes attached to the link. Empty for the uplink of a leaf switch.
+        links: Pattern matching the link names, or None for a node.
     """
 
     name: str
@@ -44,60 +43,60 @@ class Target:
     links: re.Pattern[str] | None = None
 
 
-def targets(cluster: Machines, event: PlannedEvent, num_nodes: int) -> Iterator[Target]:
-    """What the event happens to among the first `num_nodes` machines; UnknownName where it names none."""
+def resolve_targets(cluster: NodeDirectory, event: InjectedFault, num_nodes: int) -> Iterator[FaultTarget]:
+    """Yield the fault's targets among the first `num_nodes` nodes, or raise `UnknownNameError`."""
     if event.node is not None:
-        found = cluster.find(event.node)
-        for node in found[: max(0, num_nodes - found.start)]:
-            yield Target(cluster.node_name(node), (node,))
+        matched = cluster.find(event.node)
+        for node in matched[: max(0, num_nodes - matched.start)]:
+            yield FaultTarget(cluster.node_name(node), (node,))
     elif event.link is not None:
-        yield from _wires(cluster, event.link, num_nodes)
+        yield from _link_targets(cluster, event.link, num_nodes)
 
 
-def _wires(cluster: Machines, ref: int | str, num_nodes: int) -> Iterator[Target]:
+def _link_targets(cluster: NodeDirectory, ref: int | str, num_nodes: int) -> Iterator[FaultTarget]:
     text = str(ref)
-    if cluster.joined_by == "two_level" and _LEAF.fullmatch(text):
-        yield Target(text, links=re.compile(re.escape(text) if text.endswith(("up", "down")) else rf"{text}\.\w+"))
+    if cluster.topology_kind == "two_level" and _LEAF.fullmatch(text):
+        yield FaultTarget(text, links=re.compile(re.escape(text) if text.endswith(("up", "down")) else rf"{text}\.\w+"))
         return
-    if cluster.joined_by == "matrix":
-        yield from _ways(cluster, ref, num_nodes)
+    if cluster.topology_kind == "matrix":
+        yield from _matrix_link_targets(cluster, ref, num_nodes)
         return
-    nodes, way = _one_way(cluster, ref)
+    nodes, direction = _parse_direction(cluster, ref)
     for node in nodes[: max(0, num_nodes - nodes.start)]:
         name = cluster.node_name(node)
-        links = re.compile(rf"{re.escape(name)}(\.\d+)?\.({way or 'up|down'})")  # with a wire per device, all of them
-        yield Target(f"{name}.{way}" if way else name, (node,), links)
+        links = re.compile(rf"{re.escape(name)}(\.\d+)?\.({direction or 'up|down'})")  # matches all NICs of the node
+        yield FaultTarget(f"{name}.{direction}" if direction else name, (node,), links)
 
 
-def _one_way(cluster: Machines, ref: int | str) -> tuple[range, str]:
-    """The machines, and "up" or "down" where one way is meant."""
-    base, _, way = str(ref).rpartition(".")
-    if isinstance(ref, str) and way in ("up", "down"):
-        return cluster.find(base), way
+def _parse_direction(cluster: NodeDirectory, ref: int | str) -> tuple[range, str]:
+    """Return the nodes that `ref` names and its direction: "up", "down", or "" for both."""
+    base, _, direction = str(ref).rpartition(".")
+    if isinstance(ref, str) and direction in ("up", "down"):
+        return cluster.find(base), direction
     return cluster.find(ref), ""
 
 
-def _ways(cluster: Machines, ref: int | str, num_nodes: int) -> Iterator[Target]:
-    """In a matrix: from a machine to another, or all ways of a machine."""
+def _matrix_link_targets(cluster: NodeDirectory, ref: int | str, num_nodes: int) -> Iterator[FaultTarget]:
+    """Yield targets in a matrix topology: one directed link, or all links of a node."""
     source, separator, target = str(ref).partition(">")
     if separator:
         ends = [cluster.find(source), cluster.find(target)]
         if any(len(end) != 1 for end in ends) or ends[0] == ends[1]:
-            raise UnknownName("way between two machines", str(ref), ())
+            raise UnknownNameError("way between two machines", str(ref), ())
         name = ">".join(cluster.node_name(end.start) for end in ends)
-        yield Target(name, (ends[0].start, ends[1].start), re.compile(re.escape(name)))
+        yield FaultTarget(name, (ends[0].start, ends[1].start), re.compile(re.escape(name)))
         return
-    found = cluster.find(ref)
-    for node in found[: max(0, num_nodes - found.start)]:
+    matched = cluster.find(ref)
+    for node in matched[: max(0, num_nodes - matched.start)]:
         name = re.escape(cluster.node_name(node))
-        yield Target(cluster.node_name(node), (node,), re.compile(rf"{name}>.+|.+>{name}"))
+        yield FaultTarget(cluster.node_name(node), (node,), re.compile(rf"{name}>.+|.+>{name}"))
 
 
-def event_problems(cluster: Machines, events: Sequence[PlannedEvent]) -> Iterator[str]:
-    """What is wrong with the names in a cluster's events."""
+def event_problems(cluster: NodeDirectory, events: Sequence[InjectedFault]) -> Iterator[str]:
+    """Yield an error message for each fault that names an unknown node or link."""
     for number, event in enumerate(events):
         key = "node" if event.node is not None else "link"
         try:
-            next(targets(cluster, event, 1 << 62), None)
-        except UnknownName as error:
+            next(resolve_targets(cluster, event, 1 << 62), None)
+        except UnknownNameError as error:
             yield f"events[{number}].{key}: {error}".replace("\n  known:", "; known:")

@@ -1,8 +1,8 @@
-"""When the planned events of a cluster happen: the same for the same seed, on every engine.
+"""Times of a cluster's injected faults. A given seed yields the same times on every engine.
 
-    event with `at`        once for each of its machines or wires
-    event with `every`     after a time drawn from an exponential distribution, counted from the end of the one before;
-                           every machine or wire has a random stream of its own
+    fault with `at`        occurs once on each of its nodes or links
+    fault with `every`     recurs an exponentially distributed time after the previous occurrence ends;
+                           each node or link has its own random stream
 
 All times are divided by the cluster's `event_time_scale`.
 """
@@ -17,57 +17,57 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from geartrain.common.seeding import stream_seed
-from geartrain.perf.cluster.event_targets import Target, targets
-from geartrain.perf.cluster.events import OF_MEMBERSHIP, Action, Kind, PlannedEvent
+from geartrain.common.seeding import derive_seed
+from geartrain.perf.cluster.event_targets import FaultTarget, resolve_targets
+from geartrain.perf.cluster.events import MEMBERSHIP_FAULTS, FaultAction, FaultKind, InjectedFault
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.log import Incident
 
 
 @dataclass(frozen=True, slots=True)
-class Occurrence:
-    """An event that happens to one machine or wire; `until` is infinite where it does not end by itself."""
+class FaultOccurrence:
+    """One occurrence of a fault on a node or link. `until` is infinite if it is permanent."""
 
     time: float
     until: float
-    target: Target
-    action: Action
+    target: FaultTarget
+    action: FaultAction
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
-    """A machine goes or comes.
+class MembershipChange:
+    """A node leaving or joining the run.
 
     Attributes:
-        how: "dies" without notice, "leaves" with notice, "joins": it is there from now on.
-        back: when another one takes its place; infinite: never.
+        kind: "dies" (without notice), "leaves" (with notice) or "joins".
+        replaced_at: Time at which a replacement joins, or infinity.
     """
 
     time: float
     node: int
-    how: Literal["dies", "leaves", "joins"]
-    back: float = math.inf
+    kind: Literal["dies", "leaves", "joins"]
+    replaced_at: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
 class LinkState:
-    """What planned events leave of a link.
+    """The state of a link under its active faults.
 
     Attributes:
-        rate: bytes per second at most; infinite where no event limits it.
-        loss: share of the packets that are lost.
-        down: it carries nothing.
+        bandwidth: Limit in bytes per second, or infinity if no fault limits it.
+        loss: Fraction of packets lost.
+        down: Whether the link is down.
     """
 
-    rate: float = math.inf
+    bandwidth: float = math.inf
     loss: float = 0.0
     down: bool = False
 
 
-def link_state(active: Iterable[Occurrence]) -> LinkState:
-    """Of several events that hold at a time, the lowest rate counts, and losses add up."""
-    actions = [one.action for one in active]
+def link_state(active: Iterable[FaultOccurrence]) -> LinkState:
+    """Combine concurrent link faults: the lowest bandwidth applies and losses compound."""
+    actions = [occurrence.action for occurrence in active]
     return LinkState(
         min((action.value for action in actions if action.kind == "bandwidth"), default=math.inf),
         1 - math.prod(1 - action.value for action in actions if action.kind == "loses"),
@@ -75,110 +75,115 @@ def link_state(active: Iterable[Occurrence]) -> LinkState:
     )
 
 
-class Timetable:
-    """See the module.
+class FaultSchedule:
+    """The deterministic schedule of a cluster's injected faults for one run.
 
     Args:
-        cluster: whose events.
-        num_nodes: machines that the run uses, the first of the cluster.
-        seed: of the run.
+        cluster: Cluster that defines the faults.
+        num_nodes: Number of nodes in use, counted from node 0.
+        seed: Seed of the run.
     """
 
     def __init__(self, cluster: Cluster, num_nodes: int, seed: int) -> None:
         self._seed, self._scale = seed, cluster.event_time_scale
-        self._planned = [
-            (number, event, target)
-            for number, event in enumerate(cluster.events)
-            for target in targets(cluster, event, num_nodes)
+        self._faults = [
+            (index, event, target)
+            for index, event in enumerate(cluster.events)
+            for target in resolve_targets(cluster, event, num_nodes)
         ]
 
-    def slowdowns(self, node: int) -> Iterator[Occurrence]:
-        """What slows a machine down, in order of time; may never end."""
+    def slowdowns(self, node: int) -> Iterator[FaultOccurrence]:
+        """Return a possibly infinite iterator over the slowdowns of `node`, in time order."""
         return self._merged({"slows"}, node)
 
-    def of_links(self) -> Iterator[Occurrence]:
-        """What happens to links, in order of time; may never end."""
+    def link_faults(self) -> Iterator[FaultOccurrence]:
+        """Return a possibly infinite iterator over all link faults, in time order."""
         return self._merged({"down", "loses", "bandwidth"})
 
     @property
     def changes_membership(self) -> bool:
-        """Whether a machine ever goes or comes."""
-        return any(event.action.kind in OF_MEMBERSHIP for _, event, _ in self._planned)
+        """Whether any node dies, leaves or joins."""
+        return any(event.action.kind in MEMBERSHIP_FAULTS for _, event, _ in self._faults)
 
-    def away_at_start(self) -> frozenset[int]:
-        """Machines that join later: those of which joining is the first thing planned for a certain time."""
-        first: dict[int, tuple[float, Kind]] = {}
-        for _, event, target in self._planned:
-            if event.action.kind in OF_MEMBERSHIP and event.at is not None:
+    def absent_at_start(self) -> frozenset[int]:
+        """Return the nodes whose first membership event with a fixed time is a join."""
+        first: dict[int, tuple[float, FaultKind]] = {}
+        for _, event, target in self._faults:
+            if event.action.kind in MEMBERSHIP_FAULTS and event.at is not None:
                 node = target.nodes[0]
                 first[node] = min(first.get(node, (math.inf, "joins")), (event.at, event.action.kind))
         return frozenset(node for node, (_, kind) in first.items() if kind == "joins")
 
-    def changes(self) -> Iterator[Change]:
-        """Which machines go and come, in order of time; may never end.
+    def membership_changes(self) -> Iterator[MembershipChange]:
+        """Yield the departures and arrivals of nodes in time order, possibly forever.
 
-        What happens to a machine that is away already has no effect, and neither has the joining of one that is there.
+        Departures of absent nodes and joins of present nodes are ignored.
         """
-        away: dict[int, float] = dict.fromkeys(self.away_at_start(), math.inf)
+        absent_until: dict[int, float] = dict.fromkeys(self.absent_at_start(), math.inf)
         returns: list[tuple[float, int]] = []
-        for one in itertools.chain(self._merged(OF_MEMBERSHIP), (None,)):
-            while returns and (one is None or returns[0][0] <= one.time):
+        for occurrence in itertools.chain(self._merged(MEMBERSHIP_FAULTS), (None,)):
+            while returns and (occurrence is None or returns[0][0] <= occurrence.time):
                 time, node = heapq.heappop(returns)
-                if away.get(node) == time:
-                    del away[node]
-                    yield Change(time, node, "joins")
-            if one is None:
+                if absent_until.get(node) == time:
+                    del absent_until[node]
+                    yield MembershipChange(time, node, "joins")
+            if occurrence is None:
                 return
-            node, how = one.target.nodes[0], one.action.kind
-            if (how == "joins") != (node in away):
+            node, kind = occurrence.target.nodes[0], occurrence.action.kind
+            if (kind == "joins") != (node in absent_until):
                 continue
-            if how == "joins":
-                del away[node]
-                yield Change(one.time, node, "joins")
-            elif how == "dies" or how == "leaves":
-                away[node] = one.until
-                if one.until < math.inf:
-                    heapq.heappush(returns, (one.until, node))
-                yield Change(one.time, node, how, one.until)
+            if kind == "joins":
+                del absent_until[node]
+                yield MembershipChange(occurrence.time, node, "joins")
+            elif kind == "dies" or kind == "leaves":
+                absent_until[node] = occurrence.until
+                if occurrence.until < math.inf:
+                    heapq.heappush(returns, (occurrence.until, node))
+                yield MembershipChange(occurrence.time, node, kind, occurrence.until)
 
-    def happened(self, until: float) -> list[Occurrence]:
-        """All that has begun before a moment, in order."""
-        there = frozenset(event.action.kind for _, event, _ in self._planned)
-        return list(itertools.takewhile(lambda one: one.time < until, self._merged(there)))
+    def occurrences_before(self, until: float) -> list[FaultOccurrence]:
+        """Return the fault occurrences that start before `until`, in time order."""
+        kinds = frozenset(event.action.kind for _, event, _ in self._faults)
+        return list(itertools.takewhile(lambda occurrence: occurrence.time < until, self._merged(kinds)))
 
-    def _merged(self, kinds: set[Kind] | frozenset[Kind], node: int | None = None) -> Iterator[Occurrence]:
+    def _merged(
+        self, kinds: set[FaultKind] | frozenset[FaultKind], node: int | None = None
+    ) -> Iterator[FaultOccurrence]:
         streams = [
-            self._times(number, event, target)
-            for number, event, target in self._planned
+            self._occurrences(index, event, target)
+            for index, event, target in self._faults
             if event.action.kind in kinds and (node is None or target.nodes == (node,))
         ]
-        return heapq.merge(*streams, key=lambda one: one.time)
+        return heapq.merge(*streams, key=lambda occurrence: occurrence.time)
 
-    def _times(self, number: int, event: PlannedEvent, target: Target) -> Iterator[Occurrence]:
-        """When one event happens to one machine or wire."""
-        scale, lasts = self._scale, event.action.lasts / self._scale
+    def _occurrences(self, index: int, event: InjectedFault, target: FaultTarget) -> Iterator[FaultOccurrence]:
+        """Yield the occurrences of one fault on one node or link."""
+        scale, duration = self._scale, event.action.duration / self._scale
         if event.at is not None:
-            yield Occurrence(event.at / scale, event.at / scale + lasts, target, event.action)
+            yield FaultOccurrence(event.at / scale, event.at / scale + duration, target, event.action)
             return
         assert event.every is not None, "an event has one of both"
-        draws = random.Random(stream_seed(self._seed, number, f"event of {target.name}"))
+        rng = random.Random(derive_seed(self._seed, index, f"event of {target.name}"))
         now = 0.0
         while now < math.inf:
-            begin = now + draws.expovariate(scale / event.every)
-            now = begin + lasts
-            yield Occurrence(begin, now, target, event.action)
+            begin = now + rng.expovariate(scale / event.every)
+            now = begin + duration
+            yield FaultOccurrence(begin, now, target, event.action)
 
 
-def incidents(timetable: Timetable, place: Placement, end: float) -> list[Incident]:
-    """What has happened to the machines and wires of a run that ended at a moment."""
-    ranks = {node: tuple(rank for rank, at in enumerate(place.nodes) if at == node) for node in set(place.nodes)}
+def list_incidents(schedule: FaultSchedule, placement: Placement, end: float) -> list[Incident]:
+    """Return the faults that occurred in a run of `end` seconds, with the ranks they affected."""
+    ranks = {
+        node: tuple(rank for rank, rank_node in enumerate(placement.nodes) if rank_node == node)
+        for node in set(placement.nodes)
+    }
     return [
         Incident(
-            begin=one.time,
-            end=one.until,
-            what=str(one.action),
-            where=one.target.name,
-            ranks=tuple(rank for node in one.target.nodes for rank in ranks.get(node, ())),
+            begin=occurrence.time,
+            end=occurrence.until,
+            what=str(occurrence.action),
+            where=occurrence.target.name,
+            ranks=tuple(rank for node in occurrence.target.nodes for rank in ranks.get(node, ())),
         )
-        for one in timetable.happened(end)
+        for occurrence in schedule.occurrences_before(end)
     ]

@@ -1,7 +1,7 @@
-"""The types of the cluster's fields: quantities with units, counts and references to nodes.
+"""Field types of cluster descriptions: quantities with units, counts and node references.
 
-A quantity may be given as text with a unit or, in Python, as an SI number; with `TEXT_ONLY` set in the validation
-context, as files do, a bare number is refused. In JSON mode it is dumped as the shortest text that reads back exactly.
+A quantity is a string with a unit or, in Python, a number in SI units. Files set `TEXT_ONLY` in the validation context,
+which rejects bare numbers. JSON mode dumps the shortest string that round-trips exactly.
 """
 
 import math
@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, ValidationInfo
 
 from geartrain.common.errors import UnitError
-from geartrain.common.resource_limits import MOST, MOST_RANKS
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
 from geartrain.common.units import QUANTITIES, QuantityName
 
 TEXT_ONLY = "text_only"
@@ -23,7 +23,7 @@ Reader = Callable[[Any, ValidationInfo], float]
 
 
 def _reader(quantity: QuantityName, zero_means: str = "") -> Reader:
-    """Reads one quantity; with `zero_means`, zero is refused and the text says what it would mean."""
+    """Return a parser for `quantity`. If `zero_means` is set, zero is rejected with that explanation."""
     kind = QUANTITIES[quantity]
 
     def read(value: Any, info: ValidationInfo) -> float:
@@ -42,8 +42,8 @@ def _reader(quantity: QuantityName, zero_means: str = "") -> Reader:
     return read
 
 
-def _cell(read: Reader) -> Callable[[Any, ValidationInfo], float | None]:
-    """Reads a cell of a table, where "-" (in Python also None) stands on the diagonal."""
+def _cell_reader(read: Reader) -> Callable[[Any, ValidationInfo], float | None]:
+    """Return a parser for matrix cells that accepts "-" or None, which mark the diagonal."""
     return lambda value, info: None if value is None or value == "-" else read(value, info)
 
 
@@ -54,54 +54,56 @@ def _writer(quantity: QuantityName) -> PlainSerializer:
     return PlainSerializer(write, return_type=str, when_used="json")
 
 
-_read_wire_rate = _reader("rate", UNREACHABLE)
+_read_link_bandwidth = _reader("rate", UNREACHABLE)
 _read_time = _reader("time")
 
-WireRate = Annotated[float, BeforeValidator(_read_wire_rate), _writer("rate")]
-MemoryRate = Annotated[float, BeforeValidator(_reader("rate", "memory that cannot be read")), _writer("rate")]
+LinkBandwidth = Annotated[float, BeforeValidator(_read_link_bandwidth), _writer("rate")]
+MemoryBandwidth = Annotated[float, BeforeValidator(_reader("rate", "memory that cannot be read")), _writer("rate")]
 Flops = Annotated[float, BeforeValidator(_reader("flops", "a device that never finishes")), _writer("flops")]
 Watts = Annotated[float, BeforeValidator(_reader("power")), _writer("power")]
 Price = Annotated[float, BeforeValidator(_reader("price")), _writer("price")]
-Arrivals = Annotated[float, BeforeValidator(_reader("arrivals", "no data")), _writer("arrivals")]
+ArrivalRate = Annotated[float, BeforeValidator(_reader("arrivals", "no data")), _writer("arrivals")]
 Time = Annotated[float, BeforeValidator(_read_time), _writer("time")]
 Size = Annotated[int, BeforeValidator(_reader("size", "room for nothing")), _writer("size")]
 HeaderSize = Annotated[int, BeforeValidator(_reader("size")), _writer("size")]
-RateCell = Annotated[float | None, BeforeValidator(_cell(_read_wire_rate)), _writer("rate")]
-TimeCell = Annotated[float | None, BeforeValidator(_cell(_read_time)), _writer("time")]
+BandwidthCell = Annotated[float | None, BeforeValidator(_cell_reader(_read_link_bandwidth)), _writer("rate")]
+TimeCell = Annotated[float | None, BeforeValidator(_cell_reader(_read_time)), _writer("time")]
 
 
-def _is_whole(value: Any, least: int) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and value >= least
+def _is_int_at_least(value: Any, minimum: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= minimum
 
 
 def not_empty(value: _Items) -> _Items:
-    """Refuses what has no items; unlike a minimal length, it stays silent when single items were refused already."""
+    """Reject an empty collection. Unlike `min_length`, add no error if the items were invalid."""
     if not len(value):
         raise ValueError("is empty; give at least one")
     return value
 
 
-def _count(value: Any) -> Any:
-    if (_is_whole(value, 1) and value <= MOST) or value == "any":
+def _validate_count(value: Any) -> Any:
+    if (_is_int_at_least(value, 1) and value <= MAX_INT_OPTION) or value == "any":
         return value
-    raise ValueError(f'{value!r} is not a count; give an integer, 1 to {MOST:,}, or "any" (as many as a run needs)')
+    raise ValueError(
+        f'{value!r} is not a count; give an integer, 1 to {MAX_INT_OPTION:,}, or "any" (as many as a run needs)'
+    )
 
 
-def _node_ref(value: Any) -> Any:
-    if isinstance(value, str) or _is_whole(value, 0):
+def _validate_node_ref(value: Any) -> Any:
+    if isinstance(value, str) or _is_int_at_least(value, 0):
         return value
     raise ValueError(f'{value!r} is not a node; give an index from 0, a name like "node-3", a group\'s name, or "all"')
 
 
-NodeCount = Annotated[int | Literal["any"], BeforeValidator(_count)]
-NodeRef = Annotated[int | str, BeforeValidator(_node_ref)]
-Count = Annotated[int, Field(gt=0, le=MOST_RANKS, strict=True)]
-Index = Annotated[int, Field(ge=0, le=MOST, strict=True)]
-Text = Annotated[str, Field(min_length=1)]
+NodeCount = Annotated[int | Literal["any"], BeforeValidator(_validate_count)]
+NodeRef = Annotated[int | str, BeforeValidator(_validate_node_ref)]
+Count = Annotated[int, Field(gt=0, le=MAX_RANKS, strict=True)]
+Index = Annotated[int, Field(ge=0, le=MAX_INT_OPTION, strict=True)]
+NonEmptyStr = Annotated[str, Field(min_length=1)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$")]
 
 
-class Spec(BaseModel):
-    """Base of all cluster values: frozen, and a key that is not known is refused."""
+class FrozenSpec(BaseModel):
+    """Base class for cluster descriptions. Instances are frozen and reject unknown keys."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)

@@ -1,11 +1,11 @@
-"""Clusters from and to TOML, and the presets.
+"""Loading and saving of clusters as TOML, and the built-in presets.
 
     load_cluster("ethernet-25g")      a preset by name
-    load_cluster("my/cluster.toml")   a file by path: whatever has a separator or ends in .toml, or is a pathlib.Path
-    dump_cluster(cluster)             TOML that loads back equal
-    load_device("h100-sxm5")          a device, by the name of a preset or the path of a file in the same way
+    load_cluster("my/cluster.toml")   a file: a pathlib.Path, or a string with a separator or a .toml suffix
+    dump_cluster(cluster)             TOML that round-trips
+    load_device("h100-sxm5")          a device, by preset name or path
 
-A file that cannot be read as a cluster ends in one ClusterError that lists every problem with the key where it stands.
+An invalid file raises a single `ClusterError` that lists every problem with its key.
 """
 
 import os
@@ -18,30 +18,39 @@ import tomlkit
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-from geartrain.common.errors import ClusterError, UnknownName, nearest
+from geartrain.common.errors import ClusterError, UnknownNameError, closest_name
 from geartrain.common.read import parse_toml, read_text
-from geartrain.common.units import POWER, format_flops, format_rate, format_size
+from geartrain.common.units import POWER, format_bandwidth, format_flops, format_size
 from geartrain.perf.cluster.events import Recovery
 from geartrain.perf.cluster.fields import TEXT_ONLY
 from geartrain.perf.cluster.overrides import Overrides
-from geartrain.perf.cluster.spec import Cluster, Collectives, Device, Host, NodeGroup, Star, Topology, Wire
+from geartrain.perf.cluster.spec import (
+    Cluster,
+    CollectivesConfig,
+    Device,
+    Host,
+    LinkSpec,
+    NodeGroup,
+    Star,
+    TopologySpec,
+)
 
 _Kind = TypeVar("_Kind", bound=BaseModel)
 
 LOCAL = "local"
-"""Name of the cluster that is this machine."""
+"""Name of the cluster that describes the local machine."""
 
 
-class Preset(NamedTuple):
-    """What a list of presets shows of one."""
+class PresetSummary(NamedTuple):
+    """The name, summary and source of a cluster or device preset, for listings."""
 
     name: str
     summary: str
     source: str
 
 
-_EMPTY: dict[str, object] = {
-    "collectives": Collectives(),
+_OMITTED_DEFAULTS: dict[str, object] = {
+    "collectives": CollectivesConfig(),
     "overrides": Overrides(),
     "events": (),
     "recovery": Recovery(),
@@ -49,14 +58,14 @@ _EMPTY: dict[str, object] = {
     "batch_split": "equal",
     "origins": {},
 }
-"""Parts that are left out of a file when there is nothing in them."""
+"""Fields that are omitted from a dumped file when they have these default values."""
 
-_TRAINED = ("fp32", "bf16", "fp16")
-"""Types whose rates a list of devices shows."""
+_TRAINING_DTYPES = ("fp32", "bf16", "fp16")
+"""Dtypes whose peak FLOP/s appear in device listings."""
 
 
 def load_cluster(name_or_path: str | Path) -> Cluster:
-    """The preset of that name, or the cluster in that file; UnknownName or ClusterError if there is none."""
+    """Load a cluster preset or TOML file. Raises `UnknownNameError` or `ClusterError` on failure."""
     if _is_path(name_or_path):
         return parse_cluster(read_text(name_or_path, "cluster file", ClusterError), str(name_or_path))
     text = str(name_or_path)
@@ -64,44 +73,44 @@ def load_cluster(name_or_path: str | Path) -> Cluster:
         return local_cluster()
     presets = _preset_files("presets")
     if text not in presets:
-        raise UnknownName("cluster preset", text, [LOCAL, *presets])
+        raise UnknownNameError("cluster preset", text, [LOCAL, *presets])
     return parse_cluster(presets[text], f"preset {text}")
 
 
 def load_device(name_or_path: str | Path) -> Device:
-    """The device of that name, or the one in that file; UnknownName or ClusterError if there is none."""
+    """Load a device preset or TOML file. Raises `UnknownNameError` or `ClusterError` on failure."""
     if _is_path(name_or_path):
         return _parse(Device, read_text(name_or_path, "device file", ClusterError), str(name_or_path), "device")
     text, presets = str(name_or_path), _preset_files("devices")
     if text not in presets:
-        raise UnknownName("device", text, presets)
+        raise UnknownNameError("device", text, presets)
     return _parse(Device, presets[text], f"device {text}", "device")
 
 
-def list_presets() -> list[Preset]:
-    """Name, one line and source of every preset, by name."""
+def list_presets() -> list[PresetSummary]:
+    """Return a summary of each cluster preset, sorted by name."""
     files = _preset_files("presets").items()
     clusters = [local_cluster(), *(parse_cluster(text, name) for name, text in files)]
-    return sorted(Preset(cluster.name, cluster.summary, cluster.source) for cluster in clusters)
+    return sorted(PresetSummary(cluster.name, cluster.summary, cluster.source) for cluster in clusters)
 
 
-def list_devices() -> list[Preset]:
-    """Name, one line and source of every device, by name."""
+def list_devices() -> list[PresetSummary]:
+    """Return a summary of each device preset, sorted by name."""
     devices = ((name, load_device(name)) for name in _preset_files("devices"))
-    return sorted(Preset(name, _summary(device), device.source) for name, device in devices)
+    return sorted(PresetSummary(name, _summary(device), device.source) for name, device in devices)
 
 
 def _summary(device: Device) -> str:
-    """Like "80 GiB at 3.35 TB/s, fp32 66.9 TFLOP/s, bf16 989.4 TFLOP/s, 700 W"."""
-    rates = [f"{dtype} {format_flops(rate)}" for dtype, rate in device.flops.items() if dtype in _TRAINED]
+    """Format a device, e.g. "80 GiB at 3.35 TB/s, fp32 66.9 TFLOP/s, bf16 989.4 TFLOP/s, 700 W"."""
+    rates = [f"{dtype} {format_flops(rate)}" for dtype, rate in device.flops.items() if dtype in _TRAINING_DTYPES]
     power = [] if device.power is None else [POWER.format(device.power)]
-    memory = f"{format_size(device.memory, binary=True)} at {format_rate(device.memory_bandwidth, 'B')}"
+    memory = f"{format_size(device.memory, binary=True)} at {format_bandwidth(device.memory_bandwidth, 'B')}"
     return ", ".join([memory, *rates, *power])
 
 
-def parse_cluster(text: str, where: str = "text") -> Cluster:
-    """The cluster that TOML text describes; `where` is named in errors, like a file's path."""
-    return _parse(Cluster, text, where, "cluster")
+def parse_cluster(text: str, location: str = "text") -> Cluster:
+    """Parse a cluster from TOML. `location`, such as a file path, appears in error messages."""
+    return _parse(Cluster, text, location, "cluster")
 
 
 def _is_path(name_or_path: str | Path) -> bool:
@@ -109,25 +118,25 @@ def _is_path(name_or_path: str | Path) -> bool:
     return isinstance(name_or_path, Path) or text.endswith(".toml") or "/" in text or os.sep in text
 
 
-def _parse(kind: type[_Kind], text: str, where: str, what: str) -> _Kind:
-    data = parse_toml(text, where, ClusterError)
+def _parse(kind: type[_Kind], text: str, location: str, noun: str) -> _Kind:
+    data = parse_toml(text, location, ClusterError)
     try:
         return kind.model_validate(data, context={TEXT_ONLY: True})
     except ValidationError as error:
-        problems = [problem for details in error.errors() for problem in _problems(details, kind)]
+        problems = [problem for details in error.errors() for problem in _format_error(details, kind)]
         plural = "problem" if len(problems) == 1 else "problems"
         listed = "\n".join(f"  {problem}" for problem in problems)
-        raise ClusterError(f"{where} describes no {what}: {len(problems)} {plural}\n{listed}") from error
+        raise ClusterError(f"{location} describes no {noun}: {len(problems)} {plural}\n{listed}") from error
 
 
 def dump_cluster(cluster: Cluster) -> str:
-    """TOML, every quantity as text with a unit; `parse_cluster` reads an equal cluster from it."""
-    unused = {name for name, empty in _EMPTY.items() if getattr(cluster, name) == empty}
+    """Serialize a cluster to TOML, with units, such that `parse_cluster` returns an equal cluster."""
+    unused = {name for name, empty in _OMITTED_DEFAULTS.items() if getattr(cluster, name) == empty}
     return tomlkit.dumps(cluster.model_dump(mode="json", exclude_none=True, exclude=unused))
 
 
 def local_cluster() -> Cluster:
-    """This machine: one node per rank, each with one core's share of the memory, joined by the loopback interface.
+    """Describe this machine as one node per rank, each with one core's share of memory, on loopback.
 
     Any number of ranks may be placed; that more ranks than cores slow each other down is not modelled.
     """
@@ -150,8 +159,8 @@ def local_cluster() -> Cluster:
         summary="this machine: one CPU core per rank, joined by the loopback interface",
         source=f"{measured}; defaults, not measured: compute rates of a core, loopback of 20 Gbit/s and 20 us",
         nodes=(NodeGroup(name=LOCAL, count="any", device=core, host=Host(source="ranks are processors")),),
-        topology=Star(link=Wire(bandwidth=2.5e9, latency=20e-6)),
-        collectives=Collectives(  # what gloo does
+        topology=Star(link=LinkSpec(bandwidth=2.5e9, latency=20e-6)),
+        collectives=CollectivesConfig(  # Gloo's algorithms
             all_reduce="ring",
             broadcast="tree",
             gather="linear",
@@ -163,61 +172,61 @@ def local_cluster() -> Cluster:
 
 
 def _preset_files(kind: str) -> dict[str, str]:
-    """Name -> text of the files in a folder of the package."""
+    """Return the contents of the TOML files in a package folder, by name."""
     folder = resources.files("geartrain.perf.cluster").joinpath(kind)
     files = sorted((file for file in folder.iterdir() if file.name.endswith(".toml")), key=lambda file: file.name)
     return {file.name.removesuffix(".toml"): file.read_text(encoding="utf-8") for file in files}
 
 
-def _problems(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]:
-    """The lines for one of pydantic's errors: the key as it stands in the file, then what is wrong with it."""
-    where, models = _locate(details["loc"], root)
+def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]:
+    """Yield "key: problem" lines for one pydantic error, with the key as written in the file."""
+    location, models = _locate(details["loc"], root)
     known = sorted({name for model in models for name in model.model_fields})
     context = details.get("ctx", {})
     match details["type"]:
         case "value_error":
-            prefix = f"{where}: " if where else ""
+            prefix = f"{location}: " if location else ""
             for line in str(context["error"]).split("\n"):
                 yield prefix + line
         case "extra_forbidden":
-            yield f"{where}: unknown key{_hint(str(details['loc'][-1]), known)}; known here: {', '.join(known)}"
+            yield f"{location}: unknown key{_hint(str(details['loc'][-1]), known)}; known here: {', '.join(known)}"
         case "missing":
-            yield f"{where}: missing; this key must be given"
+            yield f"{location}: missing; this key must be given"
         case "union_tag_not_found":
-            yield f"{where}.kind: missing; give one of {', '.join(_KINDS)}"
+            yield f"{location}.kind: missing; give one of {', '.join(_TOPOLOGY_KINDS)}"
         case "union_tag_invalid":
             tag = str(context["tag"])
-            yield f"{where}.kind: {tag!r} is not a topology{_hint(tag, _KINDS)}; give one of {', '.join(_KINDS)}"
+            yield f"{location}.kind: {tag!r} is not a topology{_hint(tag, _TOPOLOGY_KINDS)}; give one of {', '.join(_TOPOLOGY_KINDS)}"
         case "literal_error":
-            yield f"{where}: {details['input']!r} is not known here; give one of {context['expected']}"
+            yield f"{location}: {details['input']!r} is not known here; give one of {context['expected']}"
         case "string_pattern_mismatch":
-            yield f"{where}: {details['input']!r} is not a valid name; use letters, digits and `_.-`"
+            yield f"{location}: {details['input']!r} is not a valid name; use letters, digits and `_.-`"
         case _:
             message = details["msg"][:1].lower() + details["msg"][1:]
-            yield f"{where}: {message}; given: {details['input']!r}"
+            yield f"{location}: {message}; given: {details['input']!r}"
 
 
 def _hint(given: str, known: Iterable[str]) -> str:
-    near = nearest(given, known)
-    return f" (did you mean {near!r}?)" if near else ""
+    suggestion = closest_name(given, known)
+    return f" (did you mean {suggestion!r}?)" if suggestion else ""
 
 
 def _locate(loc: tuple[int | str, ...], root: type[BaseModel]) -> tuple[str, list[type[BaseModel]]]:
-    """Where an error stands, like `nodes[0].device.memry`, and the models whose keys may stand there."""
-    where = ""
+    """Return an error's key path, e.g. `nodes[0].device.memry`, and the pydantic models valid there."""
+    location = ""
     models: list[type[BaseModel]] = [root]
     for part in loc:
         holders = [model for model in models if part in model.model_fields]
         tagged = [model for model in models if part == _kind(model)]
         if isinstance(part, int):
-            where += f"[{part}]"
+            location += f"[{part}]"
         elif not holders and tagged:
             models = tagged  # pydantic names the chosen topology here; the file has no such key
         elif part != "[key]":
-            where += f".{part}" if where else part
+            location += f".{part}" if location else part
         if holders:
             models = [inner for model in holders for inner in _models_in(model.model_fields[str(part)].annotation)]
-    return where, models
+    return location, models
 
 
 def _models_in(annotation: object) -> list[type[BaseModel]]:
@@ -230,4 +239,4 @@ def _kind(model: type[BaseModel]) -> str | None:
     return model.model_fields["kind"].default if "kind" in model.model_fields else None
 
 
-_KINDS = tuple(str(_kind(model)) for model in _models_in(Topology))
+_TOPOLOGY_KINDS = tuple(str(_kind(model)) for model in _models_in(TopologySpec))

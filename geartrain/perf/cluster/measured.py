@@ -1,7 +1,7 @@
-"""Where a cluster's constants come from, and what was measured of it beside them.
+"""Provenance of a cluster's constants, and its raw measurements.
 
-    origins     a constant's place in the file -> "measured: ...", "given: ..." or "default: ..."
-    measured    times of collectives and pairs, which are no constants: what a fit can be held against
+    origins     key path of a constant -> "measured: ...", "given: ..." or "default: ..."
+    measured    times of collectives and rank pairs, against which a fit can be checked
 
 `geartrain calibrate` writes both; a file written by hand may have them too.
 """
@@ -12,29 +12,38 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
-from geartrain.common.errors import nearest
-from geartrain.perf.cluster.fields import Count, Index, MemoryRate, Size, Spec, Text, Time, WireRate
+from geartrain.common.errors import closest_name
+from geartrain.perf.cluster.fields import (
+    Count,
+    FrozenSpec,
+    Index,
+    LinkBandwidth,
+    MemoryBandwidth,
+    NonEmptyStr,
+    Size,
+    Time,
+)
 
 ORIGINS = ("measured", "given", "default")
-"""What the text of an origin begins with: by this run, by whoever wrote the file or the system, by nobody."""
+"""Prefixes of an origin: measured by calibration, given by the author or system, or a default."""
 
 CollectiveKind = Literal["all_reduce", "broadcast", "reduce", "all_gather", "reduce_scatter", "all_to_all"]
 
 
-def _origin(text: str) -> str:
+def _validate_origin(text: str) -> str:
     word = text.partition(":")[0].partition(" ")[0]
     if word in ORIGINS:
         return text
-    near = nearest(word, ORIGINS)
-    hint = f"; did you mean {near!r}?" if near else ""
+    suggestion = closest_name(word, ORIGINS)
+    hint = f"; did you mean {suggestion!r}?" if suggestion else ""
     raise ValueError(f"{text!r} is not an origin: it must begin with {', '.join(ORIGINS[:-1])} or {ORIGINS[-1]}{hint}")
 
 
-Origin = Annotated[str, AfterValidator(_origin)]
+Origin = Annotated[str, AfterValidator(_validate_origin)]
 
 
 def bus_factor(kind: str, num_ranks: int) -> float:
-    """What a link of the busiest rank carries, as a multiple of a collective's size, by the best algorithm.
+    """Return the busiest link's traffic as a multiple of a collective's size, for the best algorithm.
 
         all_reduce                                 2 (n - 1) / n
         all_gather, reduce_scatter, all_to_all     (n - 1) / n
@@ -49,14 +58,14 @@ def bus_factor(kind: str, num_ranks: int) -> float:
     return 2 * share if kind == "all_reduce" else share
 
 
-class CollectiveTime(Spec):
-    """What a collective of one size took; `size` as `geartrain.perf.comm.collectives` counts it.
+class CollectiveTime(FrozenSpec):
+    """The measured time of a collective of one size.
 
     Args:
-        kind: which collective.
-        size: bytes.
-        time: median over the repeats, of the slowest rank of each.
-        least: the least over the repeats.
+        kind: Collective type.
+        size: Bytes, as defined in `geartrain.perf.comm.collectives`.
+        time: Median over repetitions of the slowest rank's time, in seconds.
+        min_time: Minimum over repetitions, in seconds.
     """
 
     kind: CollectiveKind
@@ -65,39 +74,40 @@ class CollectiveTime(Spec):
     min_time: Time
 
     def algorithm_bandwidth(self) -> float:
-        """Bytes per second: size / time."""
+        """Return `size / time` in bytes per second."""
         return self.size / self.time if self.time else float("inf")
 
     def bus_bandwidth(self, num_ranks: int) -> float:
-        """Bytes per second through the busiest rank's link: comparable with the rate of a wire, whatever the kind."""
+        """Return the bytes per second on the busiest rank's link, comparable with link bandwidth."""
         return self.algorithm_bandwidth() * bus_factor(self.kind, num_ranks)
 
 
-class PairTime(Spec):
-    """One way from a rank to another: half of the least ping-pong, and the rate of a large message alone."""
+class PairTime(FrozenSpec):
+    """One-way latency (half the fastest ping-pong) and uncontended bandwidth between two ranks."""
 
     source: Index
     target: Index
     latency: Time
-    bandwidth: WireRate
+    bandwidth: LinkBandwidth
 
 
-class CollectiveCurve(Spec):
-    """The time of one kind of collective among so many ranks, in three pieces over its size s.
+class CollectiveCurve(FrozenSpec):
+    """A piecewise model of a collective's time as a function of its size s.
 
         s <= size_flat    overhead
         between           f s / 10^(a / (1 + exp(-k (x - x0))) + b)      x = log2 s
         size_full <= s    f s / rate + overhead
 
-    with f of `bus_factor`. The piece between is kept between the others, so that more bytes never take less time.
+    Here f is `bus_factor`. The middle segment is clamped between the other two, so that more bytes never take less
+    time.
 
     Args:
-        kind, ranks: of the collective.
-        overhead: of a size up to `size_flat`.
-        size_flat: up to here the time is the overhead.
-        size_full: from here on the rate is full.
-        rate: bytes per second of large sizes, through the busiest rank's link.
-        sigmoid: (a, x0, k, b), of the logarithm of the rate in bytes per second.
+        kind, ranks: Collective type and group size.
+        overhead: Seconds for sizes up to `size_flat`.
+        size_flat: Largest latency-bound size, in bytes.
+        size_full: Smallest size that saturates the bandwidth, in bytes.
+        bandwidth: Bus bandwidth for large sizes, in bytes per second.
+        sigmoid: Parameters (a, x0, k, b) of the logarithm of the bandwidth in bytes per second.
 
     Source: Lin et al. (2024, arXiv 2404.12674), the collectives of the authors' code.
     """
@@ -107,34 +117,34 @@ class CollectiveCurve(Spec):
     overhead: Time
     size_flat: Size
     size_full: Size
-    bandwidth: WireRate
+    bandwidth: LinkBandwidth
     sigmoid: tuple[float, float, float, float]
 
     def seconds(self, nbytes: int) -> float:
-        """What a collective of this size takes."""
+        """Return the time of a collective of `nbytes` bytes."""
         if nbytes <= self.size_flat:
             return self.overhead
         if nbytes >= self.size_full:
-            return self._full(nbytes)
+            return self._saturated_seconds(nbytes)
         height, middle, steepness, low = self.sigmoid
-        grown = height / (1 + math.exp(-steepness * (math.log2(nbytes) - middle))) + low
-        between: float = bus_factor(self.kind, self.ranks) * nbytes / 10**grown
-        return min(max(between, self.overhead), self._full(self.size_full))
+        log_bandwidth = height / (1 + math.exp(-steepness * (math.log2(nbytes) - middle))) + low
+        between: float = bus_factor(self.kind, self.ranks) * nbytes / 10**log_bandwidth
+        return min(max(between, self.overhead), self._saturated_seconds(self.size_full))
 
-    def _full(self, nbytes: int) -> float:
+    def _saturated_seconds(self, nbytes: int) -> float:
         return bus_factor(self.kind, self.ranks) * nbytes / self.bandwidth + self.overhead
 
 
-class Sharing(Spec):
-    """What ranks of one host take from each other.
+class HostContention(FrozenSpec):
+    """Measured contention between the ranks of one host.
 
     Args:
-        ranks: that many compute at once.
-        slowdown: how many times as long each of them takes as alone.
-        memory_slowdown: the same for what does not fit into `cache`; no less than `slowdown`, or it says nothing.
-        cache: bytes of the last cache, which they share.
-        steals: seconds that computing loses to a second of hidden communication; above 1 where a collective beside
-            computing takes more of the cores than one by itself.
+        ranks: Number of ranks computing concurrently.
+        slowdown: Compute time relative to a rank running alone.
+        memory_slowdown: The same for data that exceeds `cache`. Values below `slowdown` have no effect.
+        cache: Size of the shared last-level cache in bytes.
+        overlap_slowdown: Compute seconds lost per second of overlapped communication. It exceeds 1 if an overlapped
+            collective uses more CPU than one that runs alone.
     """
 
     ranks: Count
@@ -144,68 +154,68 @@ class Sharing(Spec):
     overlap_slowdown: Annotated[float, Field(ge=0)] = 0.0
 
 
-class Measurements(Spec):
-    """What was measured of a cluster and is no constant of it.
+class Measurements(FrozenSpec):
+    """Raw measurements of a cluster, stored alongside its fitted constants.
 
     Args:
-        ranks: how many took part.
-        backend: library of the collectives, e.g. "gloo".
-        tiny_all_reduce: median time of an all-reduce of 4 bytes; left out for one rank.
-        reduction_rate: bytes per second of a tensor that a rank adds to another of its own.
-        pairs: between ranks.
-        collectives: by kind and size.
-        curves: of collectives, fitted to such times.
-        sharing: what ranks of one host take from each other.
+        ranks: Number of participating ranks.
+        backend: Communication backend, e.g. "gloo".
+        tiny_all_reduce: Median seconds of a 4-byte all-reduce; None for a single rank.
+        reduction_bandwidth: Throughput of a local tensor addition, in bytes per second.
+        pairs: Point-to-point measurements.
+        collectives: Collective times by type and size.
+        curves: Curves fitted to the collective times.
+        contention: Contention between the ranks of one host.
     """
 
     ranks: Count
-    backend: Text
+    backend: NonEmptyStr
     tiny_all_reduce: Time | None = None
-    reduction_bandwidth: MemoryRate | None = None
+    reduction_bandwidth: MemoryBandwidth | None = None
     pairs: tuple[PairTime, ...] = ()
     collectives: tuple[CollectiveTime, ...] = ()
     curves: tuple[CollectiveCurve, ...] = ()
-    contention: tuple[Sharing, ...] = ()
+    contention: tuple[HostContention, ...] = ()
 
     def curve_of(self, kind: str, ranks: int) -> CollectiveCurve | None:
-        """The curve of this kind of collective among so many ranks; None if there is none."""
-        return next((one for one in self.curves if (one.kind, one.ranks) == (kind, ranks)), None)
+        """Return the fitted curve for a collective type and group size, or None."""
+        return next((entry for entry in self.curves if (entry.kind, entry.ranks) == (kind, ranks)), None)
 
-    def sharing_of(self, ranks: int) -> Sharing | None:
-        """What so many ranks take from each other; None if it was not measured."""
-        return next((one for one in self.contention if one.ranks == ranks), None)
+    def contention_of(self, ranks: int) -> HostContention | None:
+        """Return the measured contention among `ranks` ranks, or None."""
+        return next((entry for entry in self.contention if entry.ranks == ranks), None)
 
     def time_of(self, kind: str, size: int) -> float | None:
-        """What a collective of this kind and size took; None if it was not measured."""
-        return next((one.time for one in self.collectives if (one.kind, one.size) == (kind, size)), None)
+        """Return the measured seconds for a collective type and size, or None."""
+        return next((entry.time for entry in self.collectives if (entry.kind, entry.size) == (kind, size)), None)
 
 
-def places(data: Any, where: str = "") -> Iterator[str]:
-    """Every place in a cluster's plain data, like `nodes[0].device.flops.fp32`; tables and lists are places too."""
-    if where:
-        yield where
+def key_paths(data: Any, prefix: str = "") -> Iterator[str]:
+    """Yield every key path in `data`, e.g. `nodes[0].device.flops.fp32`, including tables and lists."""
+    if prefix:
+        yield prefix
     if isinstance(data, Mapping):
         for key, value in data.items():
-            yield from places(value, f"{where}.{key}" if where else str(key))
+            yield from key_paths(value, f"{prefix}.{key}" if prefix else str(key))
     elif isinstance(data, list | tuple):
         for index, value in enumerate(data):
-            yield from places(value, f"{where}[{index}]")
+            yield from key_paths(value, f"{prefix}[{index}]")
 
 
-def origin_of(place: str, origins: Mapping[str, str]) -> str | None:
-    """The origin of a place: its own, else that of the table or list it stands in."""
-    while place:
-        if place in origins:
-            return origins[place]
-        place = place[: max(place.rfind("."), place.rfind("["), 0)]
+def origin_of(key_path: str, origins: Mapping[str, str]) -> str | None:
+    """Return the origin recorded for `key_path` or its nearest ancestor, or None."""
+    while key_path:
+        if key_path in origins:
+            return origins[key_path]
+        key_path = key_path[: max(key_path.rfind("."), key_path.rfind("["), 0)]
     return None
 
 
 def origin_problems(data: Mapping[str, Any], origins: Mapping[str, str]) -> Iterator[str]:
-    """A line for every origin of something that the file does not have."""
-    known = tuple(places(data))
+    """Yield an error message for each origin whose key is not in the file."""
+    known = tuple(key_paths(data))
     for key in origins:
         if key not in known:
-            near = nearest(key, known)
-            hint = f"; did you mean {near!r}?" if near else ""
+            suggestion = closest_name(key, known)
+            hint = f"; did you mean {suggestion!r}?" if suggestion else ""
             yield f"origins: {key!r} is not a key of this file{hint}"

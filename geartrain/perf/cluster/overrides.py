@@ -1,28 +1,28 @@
-"""What is different for single nodes and links of a cluster: slow devices, jitter, stragglers, other wires."""
+"""Per-node and per-link overrides of a cluster: speed, jitter, stragglers, bandwidth and latency."""
 
 from typing import Annotated, Literal
 
 from pydantic import Field
 
-from geartrain.perf.cluster.fields import Index, NodeRef, Spec, Time, WireRate
+from geartrain.perf.cluster.fields import FrozenSpec, Index, LinkBandwidth, NodeRef, Time
 
 
-class Straggler(Spec):
-    """With `probability`, drawn anew for every step, a step takes `factor` times as long."""
+class Straggler(FrozenSpec):
+    """Random slowdown: each step independently takes `factor` times as long with `probability`."""
 
     probability: Annotated[float, Field(ge=0, le=1)]
     factor: Annotated[float, Field(ge=1)]
 
 
-class NodeOverride(Spec):
-    """What is different for some nodes; where several match, the later one decides each key that it gives.
+class NodeOverride(FrozenSpec):
+    """Compute overrides for some nodes. If several match, the last one to set a key wins.
 
     Args:
-        node: an index from 0 over all nodes, a node's name ("node-3"), a group's name, or "all".
-        device: only this device of the node; left out: all of them.
-        speed: factor on the compute rate: 0.5 is half as fast.
-        jitter: standard deviation of a step's compute time, relative to its mean.
-        straggler: now and then a step is slower by a factor.
+        node: A global node index, a node name ("node-3"), a group name or "all".
+        device: Index of one device in the node. Defaults to all devices.
+        speed: Multiplier on compute throughput; 0.5 is half as fast.
+        jitter: Standard deviation of a step's compute time, relative to its mean.
+        straggler: Occasional slowdown of a step.
     """
 
     node: NodeRef
@@ -32,27 +32,27 @@ class NodeOverride(Spec):
     straggler: Straggler | None = None
 
 
-class WireOverride(Spec):
-    """A different wire for some nodes (star, two_level): one way or both. Half of the latency counts each way."""
+class LinkOverride(FrozenSpec):
+    """Override of node-to-switch links (star, two_level). Each direction gets half the latency."""
 
     node: NodeRef
     direction: Literal["up", "down", "both"] = "both"
-    bandwidth: WireRate | None = None
+    bandwidth: LinkBandwidth | None = None
     latency: Time | None = None
 
 
-class PairOverride(Spec):
-    """A different wire between two nodes of a matrix, given by index or name; `both_ways` unless false."""
+class PairOverride(FrozenSpec):
+    """Override of the link between two nodes of a matrix topology, by default in both directions."""
 
     pair: tuple[NodeRef, NodeRef]
     bidirectional: bool = True
-    bandwidth: WireRate | None = None
+    bandwidth: LinkBandwidth | None = None
     latency: Time | None = None
 
 
-class Overrides(Spec):
-    """What is different for single nodes, wires (star, two_level) and pairs (matrix)."""
+class Overrides(FrozenSpec):
+    """All overrides of a cluster: for nodes, links (star, two_level) and node pairs (matrix)."""
 
     nodes: tuple[NodeOverride, ...] = ()
-    links: tuple[WireOverride, ...] = ()
+    links: tuple[LinkOverride, ...] = ()
     pairs: tuple[PairOverride, ...] = ()

@@ -1,4 +1,4 @@
-"""Who runs where: workers and services of a run on the devices of a cluster."""
+"""Placement of a run's workers and services on the devices of a cluster."""
 
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
@@ -6,34 +6,33 @@ from functools import cached_property
 from typing import Any, Literal
 
 from geartrain.common.errors import PlacementError
-from geartrain.common.resource_limits import MOST_RANKS
+from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.perf.cluster.measured import CollectiveCurve
 from geartrain.perf.cluster.overrides import Straggler
 from geartrain.perf.cluster.spec import Cluster, Device, Host, Matrix, NodeGroup, Star, TwoLevel
-from geartrain.perf.cluster.topology import SWITCH, Link, Route, build
+from geartrain.perf.cluster.topology import SWITCH, Link, Route, build_topology
 
 
 @dataclass(frozen=True)
-class ServicePlace:
-    """Where a service wants to live.
+class ServicePlacement:
+    """The requested location of a service, such as a parameter server.
 
     Args:
-        name: what the service is called, e.g. "server".
-        where: "own": on a node of its own; "colocated": on the device of a worker; "switch": at the switch itself.
-        beside: the rank of that worker, for "colocated" and only there.
-        rack: the number of a rack, for "own" and only there. Services of one rack share a machine, with a device for
-            each, as far as it has as many.
+        name: Service name, e.g. "server".
+        where: "own" (a dedicated node), "colocated" (a worker's device) or "switch".
+        colocated_with: Rank of that worker. Only for "colocated".
+        rack: Rack index. Only for "own". Services of one rack share a node, one device each, until it is full.
     """
 
     name: str
     where: Literal["dedicated", "colocated", "switch"] = "dedicated"
-    beside: int | None = None
+    colocated_with: int | None = None
     rack: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
-    """How fast a device computes: a factor on its rate, the relative spread of a step, and now and then a slow step."""
+class DeviceSpeed:
+    """A device's speed multiplier, relative step-time jitter and straggler behavior."""
 
     speed: float = 1.0
     jitter: float = 0.0
@@ -41,163 +40,168 @@ class Pace:
 
 
 class Placement:
-    """Workers and services on a cluster: ranks 0 .. num_workers-1 are the workers, the services follow in order.
+    """The assignment of ranks to devices. Workers have the first ranks, and services follow in order.
 
-    Workers take devices node by node in order. A service on a node of its own takes device 0 of the first node after
-    the last worker's, one node each. PlacementError when there are too few devices or nodes.
+    Workers fill the devices node by node. Each service on a dedicated node takes device 0 of the next node after the
+    workers.
 
-    Where services name racks, workers are spread evenly over these. In a two-level cluster each rack begins with a leaf
-    of its own, and has its workers' nodes first, then those of its services. Other clusters have no leaves: there the
-    services' nodes follow all workers', rack by rack.
+    If services specify racks, workers are spread evenly over those racks. In a two-level cluster each rack starts at a
+    new leaf switch, with worker nodes before service nodes. In other clusters the service nodes follow all worker
+    nodes, rack by rack.
 
     Args:
-        cluster, services: see below.
-        num_workers: when no machine is missing.
-        missing: nodes that are not there now; their workers are left out, and the others keep their devices.
+        cluster: Cluster to place the ranks on.
+        num_workers: Number of workers when no node is missing.
+        services: Services to place.
+        missing: Unavailable nodes. Their workers are dropped, and the others keep their devices.
 
-    Example:
-        place = Placement(load_cluster("ethernet-25g"), 4, [ServicePlace("server")])
-        place.route(0, 4).latency    # from worker 0 to the server: 50 us
+    Raises:
+        PlacementError: If there are too few devices or nodes.
 
     Attributes:
-        cluster: the cluster.
-        num_workers, num_ranks: how many workers there are; how many workers and services together.
-        seats: for each worker its number among those of a run in which no machine is missing.
-        services: the services, whose ranks start at num_workers.
-        num_nodes: how many nodes of the cluster are used.
-        nodes: the node of each rank, see `node`.
-        links: all links between those nodes; routes refer to them by index.
-        sharing: what the workers take from each other, where the cluster has it measured.
-        speeds: of each node, to which the shares of its workers in a batch are proportional; None: they are equal.
-        known: what others have worked out for this placement, under keys of their own.
+        num_workers, num_ranks: Number of workers, and of workers and services together.
+        original_ranks: Rank that each worker would have if no node were missing.
+        services: The services, whose ranks start at `num_workers`.
+        num_nodes: Number of nodes in use.
+        nodes: Node index of each rank; see `node`.
+        links: All links between those nodes. Routes refer to them by index.
+        contention: Contention between the workers, if the cluster has a measurement.
+        speeds: Speed of each node, to which local batch sizes are proportional; None for an even split.
+        cache: Results that other modules have computed for this placement, under their own keys.
+
+    Example:
+        placement = Placement(load_cluster("ethernet-25g"), 4, [ServicePlacement("server")])
+        placement.route(0, 4).latency    # from worker 0 to the server: 50 us
     """
 
     def __init__(
         self,
         cluster: Cluster,
         num_workers: int,
-        services: Sequence[ServicePlace] = (),
+        services: Sequence[ServicePlacement] = (),
         missing: Collection[int] = (),
     ) -> None:
         if num_workers < 1:
             raise PlacementError(f"{num_workers} workers cannot train; give at least 1")
-        if num_workers + len(services) > MOST_RANKS:
+        if num_workers + len(services) > MAX_RANKS:
             raise PlacementError(
                 f"{num_workers + len(services):,} workers and services are more than any supported cluster has; "
-                f"give {MOST_RANKS:,} or fewer"
+                f"give {MAX_RANKS:,} or fewer"
             )
-        places, in_racks = _place_racks(cluster, num_workers, services)
-        used = max(node for node, _ in places + in_racks) + 1
-        self.seats = tuple(seat for seat, (node, _) in enumerate(places) if node not in missing)
-        if not self.seats:
+        slots, in_racks = _place_racks(cluster, num_workers, services)
+        used = max(node for node, _ in slots + in_racks) + 1
+        self.original_ranks = tuple(rank for rank, (node, _) in enumerate(slots) if node not in missing)
+        if not self.original_ranks:
             raise PlacementError("all machines of workers are gone, so training cannot continue")
-        places = [places[seat] for seat in self.seats]
-        self.cluster, self.num_workers, self.services = cluster, len(places), tuple(services)
+        slots = [slots[rank] for rank in self.original_ranks]
+        self.cluster, self.num_workers, self.services = cluster, len(slots), tuple(services)
         self.num_ranks = self.num_workers + len(self.services)
-        apart = sum(service.where == "dedicated" and service.rack is None for service in self.services)
-        self.num_nodes = used + apart
+        num_dedicated = sum(service.where == "dedicated" and service.rack is None for service in self.services)
+        self.num_nodes = used + num_dedicated
         self._check_services(used)
-        own, racks = iter(range(used, self.num_nodes)), iter(in_racks)
+        dedicated_nodes, racks = iter(range(used, self.num_nodes)), iter(in_racks)
         for service in self.services:
             match service.where:
                 case "dedicated":
-                    places.append((next(own), 0) if service.rack is None else next(racks))
+                    slots.append((next(dedicated_nodes), 0) if service.rack is None else next(racks))
                 case "colocated":
-                    places.append(places[service.beside or 0])
+                    slots.append(slots[service.colocated_with or 0])
                 case "switch":
-                    places.append((SWITCH, 0))
-        self._places = tuple(places)
-        self.nodes = tuple(node for node, _ in places)
+                    slots.append((SWITCH, 0))
+        self._slots = tuple(slots)
+        self.nodes = tuple(node for node, _ in slots)
         self._groups = tuple(cluster.node(node)[0] for node in range(self.num_nodes))
-        self.sharing = cluster.measured.sharing_of(self.num_workers) if cluster.measured else None
-        self._usual_pace = Pace(1 / self.sharing.slowdown if self.sharing else 1.0)
-        self._paces = _paces(cluster, self._groups, self._usual_pace.speed)
-        self._topology = build(cluster, self.num_nodes)
+        self.contention = cluster.measured.contention_of(self.num_workers) if cluster.measured else None
+        self._default_speed = DeviceSpeed(1 / self.contention.slowdown if self.contention else 1.0)
+        self._speed_overrides = _resolve_speed_overrides(cluster, self._groups, self._default_speed.speed)
+        self._topology = build_topology(cluster, self.num_nodes)
         self.links: tuple[Link, ...] = self._topology.links
         self.speeds: tuple[float, ...] | None = None
-        self.known: dict[Hashable, Any] = {}
+        self.cache: dict[Hashable, Any] = {}
         self._routes: dict[tuple[int, int], Route] = {}
 
     def node(self, rank: int) -> int:
-        """The node that a rank runs on; `SWITCH` (-1) for a service at the switch."""
+        """Return the index of the node that `rank` runs on, or `SWITCH` (-1) for an in-switch service."""
         return self.nodes[rank]
 
     def node_name(self, rank: int) -> str:
-        """The name of that node, like "node-3", or "switch"."""
+        """Return the name of the node that `rank` runs on, such as "node-3" or "switch"."""
         node = self.node(rank)
         return "switch" if node == SWITCH else self.cluster.node_name(node)
 
     def device_index(self, rank: int) -> int:
-        """Which of its node's devices a rank runs on, from 0."""
-        return self._places[rank][1]
+        """Return the index of the rank's device within its node."""
+        return self._slots[rank][1]
 
     def device(self, rank: int) -> Device:
-        """The device that a rank runs on; PlacementError for a service at the switch, which has none."""
+        """Return the rank's device. Raises `PlacementError` for an in-switch service."""
         node = self.node(rank)
         if node == SWITCH:
             raise PlacementError(f"rank {rank} ({self.role(rank)}) is at the switch, which has no compute device")
         return self._groups[node].device
 
     def host(self, rank: int) -> Host | None:
-        """What the rank's machine has beside its devices, if the cluster says so."""
+        """Return the host CPU and memory of the rank's node, or None if unspecified."""
         return self._groups[self.node(rank)].host
 
     def role(self, rank: int) -> str:
-        """ "worker", or the name of the service."""
+        """Return "worker" or the name of the service that `rank` runs."""
         return "worker" if rank < self.num_workers else self.services[rank - self.num_workers].name
 
-    def pace(self, rank: int) -> Pace:
-        """Speed, jitter and straggling of the rank's device: what the cluster's overrides say, and what ranks share."""
-        return self._paces.get(self._places[rank], self._usual_pace)
+    def device_speed(self, rank: int) -> DeviceSpeed:
+        """Return the speed, jitter and straggling of the rank's device, after overrides and contention."""
+        return self._speed_overrides.get(self._slots[rank], self._default_speed)
 
     def speed(self, rank: int) -> float:
-        """Factor on the compute rate of the rank's device; 1 unless the cluster says otherwise."""
-        return self.pace(rank).speed
+        """Return the compute speed multiplier of the rank's device, 1 by default."""
+        return self.device_speed(rank).speed
 
     @property
-    def steals(self) -> float:
-        """Seconds that computing loses to one of hidden communication, where the cluster has it measured; else 0."""
-        return self.sharing.overlap_slowdown if self.sharing else 0.0
+    def overlap_slowdown(self) -> float:
+        """Compute seconds lost per second of overlapped communication, or 0 if not measured."""
+        return self.contention.overlap_slowdown if self.contention else 0.0
 
     def curve(self, kind: str, num_ranks: int) -> CollectiveCurve | None:
-        """The measured curve of a kind of collective among so many ranks, if the cluster has one."""
+        """Return the measured curve for a collective type and group size, or None."""
         return self.cluster.measured.curve_of(kind, num_ranks) if self.cluster.measured else None
 
     @cached_property
-    def unlike(self) -> tuple[int, ...]:
-        """The workers that differ in device or speed, the first of each kind: those who decide who is slowest."""
+    def distinct_ranks(self) -> tuple[int, ...]:
+        """The first worker of each combination of device and speed. One of them is the slowest worker."""
         first: dict[tuple[int, float], int] = {}
         for rank in range(self.num_workers):
             first.setdefault((id(self.device(rank)), self.speed(rank)), rank)
         return tuple(first.values())
 
     @cached_property
-    def alike(self) -> bool:
-        """Whether the way between any two workers is like that between any other two: one to a node, on equal wires."""
-        apart = len(set(self.nodes[: self.num_workers])) == self.num_workers
-        return apart and isinstance(self.cluster.topology, Star) and not self.cluster.overrides.links
+    def homogeneous(self) -> bool:
+        """Whether all routes between workers are equivalent: one worker per node, on identical links."""
+        one_per_node = len(set(self.nodes[: self.num_workers])) == self.num_workers
+        return one_per_node and isinstance(self.cluster.topology, Star) and not self.cluster.overrides.links
 
     def route(self, src: int, dst: int) -> Route:
-        """The links from one rank to another; empty, with zero latency, for ranks on one device."""
-        found = self._routes.get((src, dst))
-        if found is None:
-            found = self._routes[src, dst] = self._topology.route(*self._places[src], *self._places[dst])
-        return found
+        """Return the route between two ranks. It is empty, with zero latency, within one device."""
+        route = self._routes.get((src, dst))
+        if route is None:
+            route = self._routes[src, dst] = self._topology.route(*self._slots[src], *self._slots[dst])
+        return route
 
-    def rate(self, src: int, dst: int) -> float:
-        """Payload bytes per second from one rank to another when nothing else is sent; infinite on one device."""
-        return self._topology.rate(self.route(src, dst))
+    def bandwidth(self, src: int, dst: int) -> float:
+        """Return the uncontended payload bytes per second between two ranks; infinite within a device."""
+        return self._topology.bandwidth(self.route(src, dst))
 
     def _check_services(self, used: int) -> None:
         for service in self.services:
-            if (service.beside is None) == (service.where == "colocated"):
+            if (service.colocated_with is None) == (service.where == "colocated"):
                 need = "needs" if service.where == "colocated" else "must not have"
-                raise PlacementError(f"service {service.name!r} is {service.where!r} and {need} a worker `beside` it")
+                raise PlacementError(
+                    f"service {service.name!r} is {service.where!r} and {need} a worker in `colocated_with`"
+                )
             if service.rack is not None and service.where != "dedicated":
                 raise PlacementError(f"service {service.name!r} is {service.where!r} and must not name a `rack`")
-            if service.beside is not None and not 0 <= service.beside < self.num_workers:
+            if service.colocated_with is not None and not 0 <= service.colocated_with < self.num_workers:
                 raise PlacementError(
-                    f"service {service.name!r} is placed beside worker {service.beside}, but the workers are "
+                    f"service {service.name!r} is placed beside worker {service.colocated_with}, but the workers are "
                     f"0 to {self.num_workers - 1}"
                 )
             if service.where == "switch" and isinstance(self.cluster.topology, Matrix):
@@ -205,51 +209,51 @@ class Placement:
                     f"service {service.name!r} is placed at the switch, but cluster {self.cluster.name!r} is a matrix "
                     'of links and has none; place it "dedicated" or "colocated", or choose a star or two_level cluster'
                 )
-        have = self.cluster.num_nodes
-        if have is not None and self.num_nodes > have:
+        available = self.cluster.num_nodes
+        if available is not None and self.num_nodes > available:
             raise PlacementError(
                 f"{self.num_nodes - used} service(s) need nodes of their own, but cluster {self.cluster.name!r} has "
-                f"{have} node(s) and {self.num_workers} worker(s) use {used} of them: {self.num_nodes} are needed.\n"
+                f"{available} node(s) and {self.num_workers} worker(s) use {used} of them: {self.num_nodes} are needed.\n"
                 "  use fewer workers, place the services beside workers (colocated), or take a larger cluster"
             )
 
 
-_Place = tuple[int, int]
-"""A node, and which of its devices."""
+_DeviceSlot = tuple[int, int]
+"""A device as `(node index, device index)`."""
 
 
 def _place_racks(
-    cluster: Cluster, num_workers: int, services: Sequence[ServicePlace]
-) -> tuple[list[_Place], list[_Place]]:
-    """Of every worker, and of the services that name a rack, in their order."""
-    named = [service.rack for service in services if service.rack is not None]
-    if named != sorted(named) or {*named} != {*range(len({*named}))}:
-        raise PlacementError(f"services name the racks {named}; number them from 0 and give them in that order")
-    racks, topology = len({*named}), cluster.topology
+    cluster: Cluster, num_workers: int, services: Sequence[ServicePlacement]
+) -> tuple[list[_DeviceSlot], list[_DeviceSlot]]:
+    """Return the device slots of the workers and of the services that specify a rack."""
+    service_racks = [service.rack for service in services if service.rack is not None]
+    if service_racks != sorted(service_racks) or {*service_racks} != {*range(len({*service_racks}))}:
+        raise PlacementError(f"services name the racks {service_racks}; number them from 0 and give them in that order")
+    racks, topology = len({*service_racks}), cluster.topology
     leaf = topology.nodes_per_switch if isinstance(topology, TwoLevel) else None
     if racks < 2 or leaf is None:
-        workers = _devices(cluster, 0, num_workers)
-        node, served = workers[-1][0] + 1, list[_Place]()
+        workers = _allocate_devices(cluster, 0, num_workers)
+        node, service_slots = workers[-1][0] + 1, list[_DeviceSlot]()
         for rack in range(racks):
-            served += _devices(cluster, node, named.count(rack))
-            node = served[-1][0] + 1
-        return workers, served
-    workers, served, node = [], [], 0
+            service_slots += _allocate_devices(cluster, node, service_racks.count(rack))
+            node = service_slots[-1][0] + 1
+        return workers, service_slots
+    workers, service_slots, node = [], [], 0
     for rack in range(racks):
-        workers += _devices(cluster, node, num_workers // racks + (rack < num_workers % racks))
-        served += _devices(cluster, workers[-1][0] + 1, named.count(rack))
-        node = -(-(served[-1][0] + 1) // leaf) * leaf
-    return workers, served
+        workers += _allocate_devices(cluster, node, num_workers // racks + (rack < num_workers % racks))
+        service_slots += _allocate_devices(cluster, workers[-1][0] + 1, service_racks.count(rack))
+        node = -(-(service_slots[-1][0] + 1) // leaf) * leaf
+    return workers, service_slots
 
 
-def _devices(cluster: Cluster, first: int, count: int) -> list[_Place]:
-    """So many devices, node by node from the node `first` on."""
-    places: list[_Place] = []
-    for group, span in cluster.spans():
+def _allocate_devices(cluster: Cluster, first: int, count: int) -> list[_DeviceSlot]:
+    """Return `count` consecutive device slots, starting at node `first`."""
+    slots: list[_DeviceSlot] = []
+    for group, span in cluster.group_ranges():
         for node in range(max(first, span.start), span.stop):
-            places.extend((node, device) for device in range(group.devices_per_node))
-            if len(places) >= count:
-                return places[:count]
+            slots.extend((node, device) for device in range(group.devices_per_node))
+            if len(slots) >= count:
+                return slots[:count]
     if first:
         raise PlacementError(
             f"{count} worker(s) or service(s) of a rack need nodes from number {first} on, but cluster "
@@ -257,27 +261,29 @@ def _devices(cluster: Cluster, first: int, count: int) -> list[_Place]:
             "  use fewer workers or racks, or take a larger cluster"
         )
     raise PlacementError(
-        f"{count} workers need {count} devices, but cluster {cluster.name!r} has {len(places)}.\n"
-        f"  use at most {len(places)} workers, or take a larger cluster"
+        f"{count} workers need {count} devices, but cluster {cluster.name!r} has {len(slots)}.\n"
+        f"  use at most {len(slots)} workers, or take a larger cluster"
     )
 
 
-def _paces(cluster: Cluster, groups: Sequence[NodeGroup], usual: float) -> dict[tuple[int, int], Pace]:
-    """The pace of every (node, device) that an override speaks of; a later override decides the keys that it gives.
+def _resolve_speed_overrides(
+    cluster: Cluster, groups: Sequence[NodeGroup], base_speed: float
+) -> dict[tuple[int, int], DeviceSpeed]:
+    """Return the speed of each overridden `(node, device)`. The last override to set a key wins.
 
     Args:
-        usual: the speed that an override's is a factor on.
+        base_speed: Speed that an override's factor multiplies.
     """
-    paces: dict[tuple[int, int], Pace] = {}
+    speeds: dict[tuple[int, int], DeviceSpeed] = {}
     for override in cluster.overrides.nodes:
-        found = cluster.find(override.node)
-        for node in range(found.start, min(found.stop, len(groups))):
+        matched = cluster.find(override.node)
+        for node in range(matched.start, min(matched.stop, len(groups))):
             devices: Iterable[int] = range(groups[node].devices_per_node)
             for device in devices if override.device is None else (override.device,):
-                old = paces.get((node, device), Pace(usual))
-                paces[node, device] = Pace(
-                    old.speed if override.speed is None else override.speed * usual,
+                old = speeds.get((node, device), DeviceSpeed(base_speed))
+                speeds[node, device] = DeviceSpeed(
+                    old.speed if override.speed is None else override.speed * base_speed,
                     old.jitter if override.jitter is None else override.jitter,
                     old.straggler if override.straggler is None else override.straggler,
                 )
-    return paces
+    return speeds

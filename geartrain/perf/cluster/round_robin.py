@@ -1,4 +1,4 @@
-"""All pairs of ranks or machines, in rounds in which each is in one pair at most, so that no pair disturbs another."""
+"""Round-robin scheduling of all pairs of ranks or nodes, so that concurrent pairs are disjoint."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Iterator
 Pairs = tuple[tuple[int, int], ...]
 
 
-def rounds(size: int) -> Iterator[Pairs]:
-    """All pairs, each in one round; in a round every worker is in one pair, or has a break.
+def round_robin_pairs(size: int) -> Iterator[Pairs]:
+    """Yield rounds of disjoint pairs that cover every pair of `size` ranks exactly once.
 
     Example:
-        >>> list(rounds(4))
+        >>> list(round_robin_pairs(4))
         [((0, 3), (1, 2)), ((0, 2), (3, 1)), ((0, 1), (2, 3))]
     """
-    circle = [*range(size), *([-1] if size % 2 else [])]  # who meets -1 has a break
+    circle = [*range(size), *([-1] if size % 2 else [])]  # the rank paired with -1 sits out
     for _ in range(len(circle) - 1):
         half = len(circle) // 2
         yield tuple((i, j) for i, j in zip(circle[:half], reversed(circle[half:]), strict=True) if -1 not in (i, j))

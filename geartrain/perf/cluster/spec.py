@@ -1,13 +1,13 @@
-"""What a cluster is: machines, devices, wires and how they are joined, as frozen values.
+"""Immutable descriptions of a cluster's nodes, devices, links and topology.
 
-The same values are read from TOML (`load.py`) and built in Python. Every quantity may be given as text with a unit;
-in Python also as a plain SI number (seconds, bytes, bytes per second, FLOP per second), which a file refuses.
+They are loaded from TOML (`load.py`) or built in Python. A quantity is a string with a unit. Python, but not a file,
+also accepts a number in SI units (seconds, bytes, bytes per second, FLOP per second).
 
     Cluster
-    ├── nodes: NodeGroup ...      count machines alike, each with devices_per_node times the same Device
-    ├── topology                  Star | TwoLevel | Matrix: how nodes are joined; `inner` joins the devices of one node
-    ├── overrides                 what is different for single nodes, wires and pairs
-    └── origins, measured         where constants come from, and times that were measured beside them
+    ├── nodes: NodeGroup ...      `count` identical nodes, each with `devices_per_node` identical devices
+    ├── topology                  Star | TwoLevel | Matrix: inter-node and intra-node links
+    ├── overrides                 exceptions for individual nodes, links and pairs
+    └── origins, measured         provenance of the constants, and raw measurements
 """
 
 import re
@@ -24,60 +24,61 @@ from pydantic import (
     model_validator,
 )
 
-from geartrain.common.errors import ClusterError, UnknownName
+from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.perf.cluster.event_targets import event_problems
-from geartrain.perf.cluster.events import PlannedEvent, Recovery
+from geartrain.perf.cluster.events import InjectedFault, Recovery
 from geartrain.perf.cluster.fields import (
     UNREACHABLE,
-    Arrivals,
+    ArrivalRate,
+    BandwidthCell,
     Count,
     DataType,
     Flops,
+    FrozenSpec,
     HeaderSize,
-    MemoryRate,
+    LinkBandwidth,
+    MemoryBandwidth,
     Name,
     NodeCount,
+    NonEmptyStr,
     Price,
-    RateCell,
     Size,
-    Spec,
-    Text,
     Time,
     TimeCell,
     Watts,
-    WireRate,
     not_empty,
 )
 from geartrain.perf.cluster.measured import Measurements, Origin, origin_problems
 from geartrain.perf.cluster.overrides import Overrides
 
 
-class Device(Spec):
-    """What computes.
+class Device(FrozenSpec):
+    """A compute device, such as a GPU or a CPU core.
 
     Args:
-        name: e.g. "V100-SXM2-16GB".
-        flops: peak compute rate by data type, e.g. {"fp32": "15.7 TFLOP/s"}; at least one.
-        memory: size of its memory.
-        memory_rate: rate at which that memory is read.
-        launch_overhead: time that every operation takes whatever its size; 0 s by default.
-        power: what it draws when it computes; left out: unknown, then there is no energy of a step.
-        idle_power: what it draws when it does not; left out: as `power`.
-        compute_capability: of a GPU, as scripts are told, e.g. "8.0"; left out: that with a rate for bf16, else "7.0".
-        multiprocessors: how many it has, for scripts that ask.
-        source: where the numbers come from: a data sheet, a measurement, or "chosen".
+        name: Model name, e.g. "V100-SXM2-16GB".
+        flops: Peak throughput for at least one dtype, e.g. {"fp32": "15.7 TFLOP/s"}.
+        memory: Memory capacity.
+        memory_bandwidth: Memory read bandwidth.
+        launch_overhead: Fixed time per operator. Defaults to 0 s.
+        power: Power draw while computing. If omitted, no step energy is reported.
+        idle_power: Power draw while idle. Defaults to `power`.
+        compute_capability: CUDA compute capability reported to scripts. Defaults to "8.0" if `flops` has bf16,
+            otherwise "7.0".
+        multiprocessors: Number of multiprocessors reported to scripts.
+        source: Source of the figures: a data sheet, a measurement or "chosen".
     """
 
-    name: Text
+    name: NonEmptyStr
     flops: Annotated[Mapping[DataType, Flops], AfterValidator(not_empty)]
     memory: Size
-    memory_bandwidth: MemoryRate
+    memory_bandwidth: MemoryBandwidth
     launch_overhead: Time = 0.0
     power: Watts | None = None
     idle_power: Watts | None = None
     compute_capability: Annotated[str, Field(pattern=r"^\d+\.\d$")] | None = None
     multiprocessors: Count | None = None
-    source: Text
+    source: NonEmptyStr
 
     def __hash__(self) -> int:
         return hash(
@@ -85,99 +86,101 @@ class Device(Spec):
         )
 
     def flops_of(self, dtype: str) -> float:
-        """Peak FLOP per second for a data type; UnknownName when the description of this device lacks it."""
+        """Return the peak FLOP/s for `dtype`. Raises `UnknownNameError` if the device does not list it."""
         for known, rate in self.flops.items():
             if known == dtype:
                 return rate
-        raise UnknownName(f"compute rate of {self.name}", dtype, self.flops)
+        raise UnknownNameError(f"compute rate of {self.name}", dtype, self.flops)
 
 
-def _device(value: Any) -> Any:
-    """The device itself where a preset or a file is named."""
+def _resolve_device(value: Any) -> Any:
+    """Load the device if `value` is a preset name or a path."""
     if not isinstance(value, str):
         return value
-    from geartrain.perf.cluster.load import load_device  # which reads what is defined here
+    from geartrain.perf.cluster.load import load_device  # avoids a circular import
 
     try:
         return load_device(value)
-    except (ClusterError, UnknownName) as error:
+    except (ClusterError, UnknownNameError) as error:
         raise ValueError(str(error).replace("\n  known:", "; known:")) from error
 
 
-class Host(Spec):
-    """Processors and memory of a machine, which its devices share: for what is kept and updated there.
+class Host(FrozenSpec):
+    """The CPUs and memory of a node, which its devices share for offloading.
 
     Args:
-        memory: size; left out: unknown, then everything fits.
-        link_rate: rate at which one device copies to or from this memory; left out: devices compute in it, as
-            processors do.
-        update_rate: rate at which all processors together read and write while they run an optimizer; left out: what
-            was measured on one machine, see `geartrain.perf.compute.hosts`.
-        source: where the numbers come from.
+        memory: Capacity. If omitted, everything is assumed to fit.
+        link_bandwidth: Host-device copy bandwidth of one device. If omitted, devices compute in host memory, as CPUs
+            do.
+        optimizer_bandwidth: Total memory bandwidth of the CPUs during an optimizer step. The default was measured on
+            one machine; see `geartrain.perf.compute.offload`.
+        source: Source of the figures.
     """
 
     memory: Size | None = None
-    link_bandwidth: MemoryRate | None = None
-    optimizer_bandwidth: MemoryRate | None = None
-    source: Text
+    link_bandwidth: MemoryBandwidth | None = None
+    optimizer_bandwidth: MemoryBandwidth | None = None
+    source: NonEmptyStr
 
 
-class NodeGroup(Spec):
-    """Machines alike: `count` of them ("any": as many as a run needs), named "<name>-0", "<name>-1", ...
+class NodeGroup(FrozenSpec):
+    """A group of identical nodes, named "<name>-0", "<name>-1" and so on.
 
     Args:
-        host: memory and processors beside its devices; left out: usual rates, see `geartrain.perf.compute.hosts`.
-        device, devices_per_node: what computes in each; a text names a preset ("h100-sxm5") or a TOML file of a device.
-        power: what a machine draws beside its devices; left out: unknown, then the energy of a step is its devices'.
-        price: of a machine with its devices, like "32.77 USD/h"; left out: unknown.
+        count: Number of nodes, or "any" for as many as a run needs.
+        host: CPUs and host memory. See `geartrain.perf.compute.offload` for the defaults.
+        device, devices_per_node: Devices of each node. A string names a preset ("h100-sxm5") or a TOML file.
+        power: Power draw of a node without its devices. If omitted, step energy counts devices only.
+        price: Price of a node with its devices, e.g. "32.77 USD/h", if known.
     """
 
     name: Name = "node"
     count: NodeCount
-    device: Annotated[Device, BeforeValidator(_device)]
+    device: Annotated[Device, BeforeValidator(_resolve_device)]
     devices_per_node: Count = 1
     host: Host | None = None
     power: Watts | None = None
     price: Price | None = None
 
 
-class Transport(Spec):
-    """What carries messages over a wire, like RDMA or TCP, and what it costs.
+class Transport(FrozenSpec):
+    """The transport protocol of a link, such as RDMA or TCP, and its overheads.
 
-    A message from one device to another takes `per_message` at either end beside the latency of its route, and the next
-    one to the same receiver begins that much later.
+    A message costs `message_overhead` at each end in addition to the route's latency, and delays the next message to
+    the same receiver by that much.
 
     Args:
-        name: e.g. "RDMA" or "TCP".
-        efficiency: share of the wire's payload rate that transfers reach, in (0, 1].
-        per_message: what sending a message takes, and receiving it, whatever its size.
-        source: where the numbers come from.
+        name: Protocol name, e.g. "RDMA" or "TCP".
+        efficiency: Achieved fraction of the link's payload bandwidth, in (0, 1].
+        message_overhead: Fixed time to send a message, and again to receive it.
+        source: Source of the figures.
     """
 
-    name: Text
+    name: NonEmptyStr
     efficiency: Annotated[float, Field(gt=0, le=1)] = 1.0
     message_overhead: Time = 0.0
-    source: Text
+    source: NonEmptyStr
 
 
-class Wire(Spec):
-    """A full-duplex wire: two links, one each way, of the same rate.
+class LinkSpec(FrozenSpec):
+    """A full-duplex link with the same bandwidth in each direction.
 
-        goodput = rate * (mtu - header) / (mtu + framing)        with an mtu
-        goodput = rate                                           without: a "textbook wire", all of it payload
+        goodput = bandwidth * (mtu - header) / (mtu + framing)        with an MTU
+        goodput = bandwidth                                           without one: an ideal link
 
-    times the efficiency of its transport, if it has one.
+    Goodput is further multiplied by the efficiency of the transport, if any.
 
     Args:
-        rate: bits on the wire.
-        latency: what the wire adds, end to end and one way, to a route that enters and leaves it.
-        mtu: largest packet, e.g. "1500 B" or "9000 B". Without it the closed forms of the literature hold exactly.
-        header: bytes of each packet inside the mtu that are no payload; 52 B: IPv4 20, TCP 20, TCP timestamps 12.
-        framing: bytes on the wire beside each packet; 38 B for Ethernet: preamble 8, header 14, checksum 4, gap 12.
-        transport: what its messages reach and cost; left out: all of the payload, and nothing.
+        bandwidth: Raw bandwidth.
+        latency: One-way, end-to-end latency that the link adds to a route that enters and leaves it.
+        mtu: Largest packet, e.g. "1500 B" or "9000 B". Without it, the textbook cost formulas hold exactly.
+        header: Overhead per packet within the MTU. Defaults to 52 B: IPv4 20, TCP 20, TCP timestamps 12.
+        framing: Overhead per packet outside the MTU. Defaults to Ethernet's 38 B: preamble 8, header 14, checksum 4,
+            gap 12.
+        transport: Protocol overheads. Defaults to none.
     """
 
-    bandwidth: WireRate
+    bandwidth: LinkBandwidth
     latency: Time
     mtu: Size | None = None
     header: HeaderSize = 52
@@ -185,7 +188,7 @@ class Wire(Spec):
     transport: Transport | None = None
 
     @model_validator(mode="after")
-    def _packets(self) -> Self:
+    def _check_mtu(self) -> Self:
         if self.mtu is None and self.model_fields_set & {"header", "framing"}:
             raise ValueError("`header` and `framing` count only with an `mtu`; add the mtu or leave them out")
         if self.mtu is not None and self.header >= self.mtu:
@@ -200,12 +203,12 @@ class Wire(Spec):
 
     @property
     def efficiency(self) -> float:
-        """The share of the rate that arrives as payload, in (0, 1]."""
+        """The fraction of the raw bandwidth that carries payload, in (0, 1]."""
         payload = 1.0 if self.mtu is None else (self.mtu - self.header) / (self.mtu + self.framing)
         return payload if self.transport is None else payload * self.transport.efficiency
 
     @property
-    def per_message(self) -> float:
+    def message_overhead(self) -> float:
         """Seconds that a message costs at either end."""
         return 0.0 if self.transport is None else self.transport.message_overhead
 
@@ -215,28 +218,28 @@ class Wire(Spec):
         return self.bandwidth * self.efficiency
 
 
-class Switched(Spec):
-    """What topologies with switches share.
+class Switched(FrozenSpec):
+    """Base class for topologies with switches.
 
     Args:
-        wire: from a node to its switch.
-        wire_per: "node": the devices of a node share its wires; "device": each has a wire of its own.
-        cards: network cards of a node, each with such a wire; left out: one. A device sends over its own card, next to
-            which it sits: device d of n over card d * cards // n.
-        inner: joins the devices of one node: each has such a wire to an ideal switch inside the node.
-        inner_pair: what one device of a node can send to another, where they have links of their own instead of a
-            switch; left out: as much as to all of them together.
+        link: Link from a node to its switch.
+        link_per: "node" if a node's devices share its links, or "device" if each has its own.
+        nics: NICs per node, each with one such link. Defaults to one. With k NICs, device d of n uses the nearest, NIC
+            `d * k // n`.
+        intra_node: Link from each device to an ideal switch inside its node.
+        intra_node_pair_bandwidth: Bandwidth between two devices of a node that has direct links instead of a switch.
+            Defaults to a device's full intra-node bandwidth.
     """
 
     kind: str
-    link: Wire
+    link: LinkSpec
     link_per: Literal["node", "device"] = "node"
     nics: Count | None = None
-    intra_node: Wire | None = None
-    intra_node_pair_bandwidth: WireRate | None = None
+    intra_node: LinkSpec | None = None
+    intra_node_pair_bandwidth: LinkBandwidth | None = None
 
     @model_validator(mode="after")
-    def _one_way_to_say_it(self) -> Self:
+    def _check_consistency(self) -> Self:
         if self.nics is not None and self.link_per == "device":
             raise ValueError(
                 '`nics` and `link_per = "device"` both say how many links a node has; give `nics` for a node whose '
@@ -250,23 +253,23 @@ class Switched(Spec):
 
 
 class Star(Switched):
-    """Every node has one full-duplex wire to one ideal switch, which never blocks and adds no time.
+    """A topology that connects every node to one non-blocking, zero-latency switch.
 
-    The latency between two nodes is exactly that of `wire`: one half on the way up, one half on the way down.
+    The latency between two nodes equals that of the link: half on the uplink and half on the downlink.
     """
 
     kind: Literal["star"] = "star"
 
 
 class TwoLevel(Switched):
-    """Nodes under leaf switches, leaves joined by one ideal core.
+    """A topology of leaf switches connected by one ideal core switch.
 
-        capacity of a leaf's uplink, each way = nodes_per_switch * (wires of a node) * goodput / oversubscription
+        leaf uplink capacity per direction = nodes_per_switch * (links per node) * goodput / oversubscription
 
     Args:
-        nodes_per_switch: nodes under one leaf, filled in order; left out: one leaf for all, which is a star.
-        oversubscription: 1 (the default) never blocks; 4 means that a quarter of what nodes can send leaves the leaf.
-        core_latency: what a route pays, one way, for leaving its leaf; 0 s by default.
+        nodes_per_switch: Nodes per leaf, filled in order. If omitted, one leaf serves all nodes, as in a star.
+        oversubscription: 1 (the default) is non-blocking; with 4, the uplink carries a quarter of the nodes' bandwidth.
+        core_latency: Extra one-way latency of a route between leaves. Defaults to 0 s.
     """
 
     kind: Literal["two_level"] = "two_level"
@@ -275,25 +278,26 @@ class TwoLevel(Switched):
     core_latency: Time = 0.0
 
     @model_validator(mode="after")
-    def _core(self) -> Self:
+    def _check_core(self) -> Self:
         if self.nodes_per_switch is None and (self.oversubscription != 1 or self.core_latency != 0):
             raise ValueError("`oversubscription` and `core_latency` need `nodes_per_switch`: one leaf has no uplink")
         return self
 
 
-class Matrix(Spec):
-    """A wire for every ordered pair of nodes (or sites, each written as a node): wide-area clusters.
+class Matrix(FrozenSpec):
+    """A wide-area topology with a link for every ordered pair of nodes, or of sites given as nodes.
 
-    `rate[i][j]` and `latency[i][j]` describe the way from node i to node j, "-" where i is j. All of a rate is payload.
+    Entry `[i][j]` of each table describes the link from node i to node j, with "-" on the diagonal. Bandwidths count
+    payload only.
     """
 
     kind: Literal["matrix"] = "matrix"
-    bandwidth: tuple[tuple[RateCell, ...], ...]
+    bandwidth: tuple[tuple[BandwidthCell, ...], ...]
     latency: tuple[tuple[TimeCell, ...], ...]
-    intra_node: Wire | None = None
+    intra_node: LinkSpec | None = None
 
     @model_validator(mode="after")
-    def _square(self) -> Self:
+    def _check_square(self) -> Self:
         size, problems = len(self.bandwidth), []
         for key, table in (("bandwidth", self.bandwidth), ("latency", self.latency)):
             if len(table) != size or any(len(row) != size for row in table):
@@ -309,22 +313,22 @@ class Matrix(Spec):
         return self
 
 
-Topology = Annotated[Star | TwoLevel | Matrix, Field(discriminator="kind")]
+TopologySpec = Annotated[Star | TwoLevel | Matrix, Field(discriminator="kind")]
 
 
-class Collectives(Spec):
-    """How the cluster's communication library does collectives.
+class CollectivesConfig(FrozenSpec):
+    """The algorithms and overheads of the cluster's collective communication library.
 
-    The names of algorithms are those of `geartrain.perf.comm.collectives`, which choose by size where they are left out, and
-    of `geartrain.perf.comm.channels` ("double_tree", "rings"), which are the choice for nodes with several cards.
+    Algorithm names come from `geartrain.perf.comm.collectives`, which by default selects by size, and from
+    `geartrain.perf.comm.channels` ("double_tree", "rings"), the default for nodes with several NICs.
 
     Args:
-        launch: software cost of every collective, whatever its size; 0 s by default.
-        step: software cost of every step of "rings" that leave a node, beside what its message takes; 0 s by default.
-        segment: bytes of a message at most, where a channel cuts what it carries; 4 MiB by default.
-        copies: whether gathers and reduce-scatters work on a copy of the whole tensor, as gloo's do: the memory of
-            sharded training counts it; false by default.
-        source: where these numbers come from.
+        launch_overhead: Fixed software overhead per collective. Defaults to 0 s.
+        step_overhead: Software overhead per step of inter-node "rings", on top of the message time. Defaults to 0 s.
+        segment_size: Maximum message size when a channel splits its data. Defaults to 4 MiB.
+        staging_copy: Whether gathers and reduce-scatters copy the full tensor, as Gloo's do. Memory estimates for
+            sharded training include this copy. Defaults to false.
+        source: Source of the figures.
     """
 
     all_reduce: Literal["ring", "halving_doubling", "recursive_doubling", "tree", "double_tree", "rings"] | None = None
@@ -339,44 +343,44 @@ class Collectives(Spec):
     step_overhead: Time | None = None
     segment_size: Size | None = None
     staging_copy: bool | None = None
-    source: Text | None = None
+    source: NonEmptyStr | None = None
 
     def algorithm(self, kind: str) -> str | None:
-        """The algorithm for a kind of collective, or None for the choice by size."""
+        """Return the algorithm configured for a collective type, or None to select by size."""
         chosen: str | None = getattr(self, kind, None)
         return chosen
 
 
-class Cluster(Spec):
-    """Machines and how they are joined.
+class Cluster(FrozenSpec):
+    """A set of nodes and the network that connects them.
 
     Args:
-        name: letters, digits, `_`, `.`, `-`.
-        summary: one line for lists.
-        source: where the numbers come from.
-        nodes: groups of machines, numbered in order from 0 over all groups; only the last may have count "any".
-        topology: how nodes are joined.
-        collectives: algorithms of the communication library, where it does not choose by size.
-        overrides: what is different for single nodes and links.
-        arrivals: samples that reach all machines together in a second, for methods that learn from a stream.
-        events: what happens to machines and links while a run goes on.
-        recovery: how long it takes to get over the loss of a machine.
-        event_time_scale: seconds of `events` and `recovery` that pass in a second of a run: for short runs that stand
-            for long ones.
-        shares: how batches are dealt to workers: "equal", or "speed": in proportion to the speed of their devices.
-        origins: a constant's place, like "topology.wire.rate", -> "measured: ...", "given: ..." or "default: ...".
-        measured: times of collectives and pairs, see `geartrain calibrate`.
+        name: Name made of letters, digits, `_`, `.` and `-`.
+        summary: One-line description for listings.
+        source: Source of the figures.
+        nodes: Node groups. Nodes are numbered from 0 across groups. Only the last group may have count "any".
+        topology: Network topology.
+        collectives: Algorithms and overheads of the communication library.
+        overrides: Exceptions for individual nodes and links.
+        arrival_rate: Total samples per second that reach the cluster, for streaming strategies.
+        events: Faults injected during a run.
+        recovery: Times to recover from a node failure.
+        event_time_scale: Seconds of `events` and `recovery` per second of the run, so that a short run can model a long
+            one.
+        batch_split: Batch split across workers: "equal", or "speed" for proportional to device speed.
+        origins: Provenance of each constant by key path: "measured: ...", "given: ..." or "default: ...".
+        measured: Raw measurements from `geartrain calibrate`.
     """
 
     name: Name
     summary: str = ""
-    source: Text
+    source: NonEmptyStr
     nodes: Annotated[tuple[NodeGroup, ...], AfterValidator(not_empty)]
-    topology: Topology
-    collectives: Collectives = Collectives()
+    topology: TopologySpec
+    collectives: CollectivesConfig = CollectivesConfig()
     overrides: Overrides = Overrides()
-    arrival_rate: Arrivals | None = None
-    events: tuple[PlannedEvent, ...] = ()
+    arrival_rate: ArrivalRate | None = None
+    events: tuple[InjectedFault, ...] = ()
     recovery: Recovery = Recovery()
     event_time_scale: Annotated[float, Field(gt=0)] = 1.0
     batch_split: Literal["equal", "speed"] = "equal"
@@ -387,8 +391,8 @@ class Cluster(Spec):
         return hash((self.name, self.source, self.nodes, self.topology, self.collectives, self.overrides))
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Self:
-        # What refers to nodes is looked at only once the nodes themselves are in order.
+    def _check_consistency(self) -> Self:
+        # References to nodes are checked only if the node groups are valid.
         problems = [*_group_problems(self)] or [*_topology_problems(self), *_override_problems(self)]
         problems = problems or [*_overrides_without_effect(self), *event_problems(self, self.events)]
         if self.origins and not problems:
@@ -399,18 +403,18 @@ class Cluster(Spec):
         return self
 
     @property
-    def joined_by(self) -> str:
-        """The kind of its topology."""
+    def topology_kind(self) -> str:
+        """The kind of the cluster's topology: "star", "two_level" or "matrix"."""
         return self.topology.kind
 
     @property
     def num_nodes(self) -> int | None:
-        """How many nodes there are; None: as many as a run needs."""
-        _, last = self.spans()[-1]
+        """The number of nodes, or None if the cluster grows to fit the run."""
+        _, last = self.group_ranges()[-1]
         return None if last.stop == sys.maxsize else last.stop
 
-    def spans(self) -> tuple[tuple[NodeGroup, range], ...]:
-        """Every group with the indices of its nodes; a group of any size never ends."""
+    def group_ranges(self) -> tuple[tuple[NodeGroup, range], ...]:
+        """Return each node group with its range of node indices, unbounded for count "any"."""
         spans, first = [], 0
         for group in self.nodes:
             stop = sys.maxsize if group.count == "any" else first + group.count
@@ -419,36 +423,36 @@ class Cluster(Spec):
         return tuple(spans)
 
     def node(self, index: int) -> tuple[NodeGroup, int]:
-        """The group of a node, and the node's number in that group."""
-        for group, span in self.spans():
+        """Return a node's group and its index within that group."""
+        for group, span in self.group_ranges():
             if index in span:
                 return group, index - span.start
         raise ClusterError(f"cluster {self.name!r} has no node {index}; it has {self.num_nodes}, numbered from 0")
 
     def node_name(self, index: int) -> str:
-        """Like "node-3"."""
+        """Return the name of a node, such as "node-3"."""
         group, number = self.node(index)
         return f"{group.name}-{number}"
 
     def find(self, ref: int | str) -> range:
-        """The nodes that an index, a node's name, a group's name or "all" stands for; UnknownName if there are none."""
-        everyone = range(self.spans()[-1][1].stop)
-        found = everyone if ref == "all" else range(0)
+        """Resolve an index, node name, group name or "all" to node indices, or raise `UnknownNameError`."""
+        all_nodes = range(self.group_ranges()[-1][1].stop)
+        matched = all_nodes if ref == "all" else range(0)
         if isinstance(ref, int):
-            found = everyone[ref : ref + 1]
-        for group, span in self.spans():
+            matched = all_nodes[ref : ref + 1]
+        for group, span in self.group_ranges():
             number = re.fullmatch(re.escape(group.name) + r"-(0|[1-9]\d{0,9})", str(ref))
             if ref == group.name:
-                found = span
+                matched = span
             elif number:
-                found = span[int(number[1]) : int(number[1]) + 1]
-        if not found:
-            raise UnknownName(f"node of cluster {self.name!r}", str(ref), self._refs())
-        return found
+                matched = span[int(number[1]) : int(number[1]) + 1]
+        if not matched:
+            raise UnknownNameError(f"node of cluster {self.name!r}", str(ref), self._example_refs())
+        return matched
 
-    def _refs(self) -> Iterator[str]:
+    def _example_refs(self) -> Iterator[str]:
         yield "all"
-        for group, span in self.spans():
+        for group, span in self.group_ranges():
             yield group.name
             yield from (f"{group.name}-{number}" for number in range(min(len(span), 8)))
 
@@ -472,10 +476,10 @@ def _topology_problems(cluster: Cluster) -> Iterator[str]:
                 f"topology.intra_node: missing; nodes[{i}] has {group.devices_per_node} devices per node, "
                 "and `intra_node` is the link that joins them"
             )
-        cards = topology.nics if isinstance(topology, Switched) else None
-        if cards is not None and group.devices_per_node % cards:
+        num_nics = topology.nics if isinstance(topology, Switched) else None
+        if num_nics is not None and group.devices_per_node % num_nics:
             yield (
-                f"topology.nics: {cards} NICs cannot serve the {group.devices_per_node} device(s) of a node of "
+                f"topology.nics: {num_nics} NICs cannot serve the {group.devices_per_node} device(s) of a node of "
                 f"nodes[{i}] alike; give a number that divides them"
             )
     if isinstance(topology, Matrix) and cluster.num_nodes != len(topology.bandwidth):
@@ -496,36 +500,38 @@ def _override_problems(cluster: Cluster) -> Iterator[str]:
     for i, pair in enumerate(overrides.pairs):
         ends = [list(_ref_problems(cluster, f"overrides.pairs[{i}].pair", ref)) for ref in pair.pair]
         yield from (problem for end in ends for problem in end)
-        if not any(ends) and (any(len(cluster.find(ref)) != 1 for ref in pair.pair) or _same(cluster, pair.pair)):
+        if not any(ends) and (
+            any(len(cluster.find(ref)) != 1 for ref in pair.pair) or _is_same_node(cluster, pair.pair)
+        ):
             yield f"overrides.pairs[{i}].pair: {list(pair.pair)} must be two different single nodes"
 
 
 def _overrides_without_effect(cluster: Cluster) -> Iterator[str]:
     overrides = cluster.overrides
-    for kind, given, keys in (
+    for kind, entries, keys in (
         ("nodes", overrides.nodes, ("speed", "jitter", "straggler")),
         ("links", overrides.links, ("bandwidth", "latency")),
         ("pairs", overrides.pairs, ("bandwidth", "latency")),
     ):
-        for i, override in enumerate(given):
+        for i, override in enumerate(entries):
             if all(getattr(override, key) is None for key in keys):
                 yield f"overrides.{kind}[{i}]: changes nothing; give at least one of {', '.join(keys)}"
 
 
-def _same(cluster: Cluster, pair: tuple[int | str, int | str]) -> bool:
+def _is_same_node(cluster: Cluster, pair: tuple[int | str, int | str]) -> bool:
     return cluster.find(pair[0]) == cluster.find(pair[1])
 
 
-def _ref_problems(cluster: Cluster, where: str, ref: int | str, device: int | None = None) -> Iterator[str]:
+def _ref_problems(cluster: Cluster, key_path: str, ref: int | str, device: int | None = None) -> Iterator[str]:
     try:
-        found = cluster.find(ref)
-    except UnknownName as error:
-        yield f"{where}: {error}".replace("\n  known:", "; known:")
+        matched = cluster.find(ref)
+    except UnknownNameError as error:
+        yield f"{key_path}: {error}".replace("\n  known:", "; known:")
         return
-    for group, span in cluster.spans():
-        overlap = range(max(span.start, found.start), min(span.stop, found.stop))
+    for group, span in cluster.group_ranges():
+        overlap = range(max(span.start, matched.start), min(span.stop, matched.stop))
         if device is not None and overlap and device >= group.devices_per_node:
             yield (
-                f"{where.removesuffix('.node')}.device: there is no device {device}; the nodes of group "
+                f"{key_path.removesuffix('.node')}.device: there is no device {device}; the nodes of group "
                 f"{group.name!r} have {group.devices_per_node}, numbered from 0"
             )

@@ -1,11 +1,11 @@
-"""The algorithms of collectives as data: which rank sends how many bytes to which, and what waits for what.
+"""Collective algorithms as data: the bytes sent between ranks, and the critical path.
 
-    T = latency_terms * alpha + critical_bytes / rate + reduced_bytes * gamma
+    T = latency_terms * alpha + critical_bytes / bandwidth + reduced_bytes * gamma
 
-Each algorithm is one small function from a `Call` to a `Form`; `geartrain.perf.comm.collectives` makes plans of them.
+Each algorithm maps `CollectiveArgs` to an `AlgorithmCost`, from which `geartrain.perf.comm.collectives` builds a plan.
 
-Sources: ring forms as derived for the comparison of parameter server, peer-to-peer and ring (Alqahtani and Demirbas,
-2019, arXiv 1909.02061); binomial trees, pipelines, recursive doubling and halving are textbook forms.
+Sources: the ring formulas follow the comparison of parameter server, peer-to-peer and ring by Alqahtani and Demirbas
+(2019, arXiv 1909.02061). Binomial trees, pipelines, and recursive doubling and halving are textbook algorithms.
 """
 
 from __future__ import annotations
@@ -13,137 +13,139 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-Message = tuple[int, int, int]
-"""Sender, receiver, bytes."""
+MessageSpec = tuple[int, int, int]
+"""A message as `(sender, receiver, bytes)`."""
 
-Rounds = tuple[list[list[Message]], int]
-"""Messages round by round, and in how many of the first rounds what arrives is reduced."""
+Rounds = tuple[list[list[MessageSpec]], int]
+"""The messages of each round, and the number of leading rounds that reduce the received data."""
 
 
-def shares(nbytes: int, num_ranks: int, element: int = 1) -> tuple[int, ...]:
-    """Bytes of each rank's share when whole elements are dealt out evenly; the first ranks take what is left over."""
-    num_elements, rest = divmod(nbytes, element)
+def shard_sizes(nbytes: int, num_ranks: int, element_size: int = 1) -> tuple[int, ...]:
+    """Return each rank's shard size in bytes. Leftover elements go to the first ranks."""
+    num_elements, rest = divmod(nbytes, element_size)
     if rest:
-        raise ValueError(f"{nbytes} bytes are not an integer of elements of {element} bytes")
-    least, more = divmod(num_elements, num_ranks)
-    return tuple((least + (rank < more)) * element for rank in range(num_ranks))
+        raise ValueError(f"{nbytes} bytes are not an integer of elements of {element_size} bytes")
+    base, extra = divmod(num_elements, num_ranks)
+    return tuple((base + (rank < extra)) * element_size for rank in range(num_ranks))
 
 
 @dataclass(frozen=True)
-class Call:
-    """What an algorithm gets to see.
+class CollectiveArgs:
+    """The inputs of a collective algorithm.
 
     Attributes:
-        num_ranks: at least 2.
-        nbytes: bytes; what they are depends on the kind.
-        element: bytes that stay together when a buffer is cut into shares.
-        root: the rank that gives or gets everything, where there is one.
-        segment: bytes in which a pipeline is cut.
+        num_ranks: Group size, at least 2.
+        nbytes: Size in bytes, whose meaning depends on the collective type.
+        element_size: Granularity of sharding, in bytes.
+        root: Root rank, for collectives that have one.
+        segment_size: Segment size of pipelined algorithms, in bytes.
     """
 
     num_ranks: int
     nbytes: int
-    element: int
+    element_size: int
     root: int
-    segment: int
+    segment_size: int
 
     @property
-    def shares(self) -> tuple[int, ...]:
-        """Bytes of each rank's share."""
-        return shares(self.nbytes, self.num_ranks, self.element)
+    def shard_sizes(self) -> tuple[int, ...]:
+        """The size of each rank's shard in bytes."""
+        return shard_sizes(self.nbytes, self.num_ranks, self.element_size)
 
     def rank(self, position: int) -> int:
-        """The rank at a position counted from the root."""
+        """Return the rank at offset `position` from the root."""
         return (self.root + position) % self.num_ranks
 
 
 @dataclass(frozen=True)
-class Form:
-    """What an algorithm says of itself; the rest of a plan follows from it.
+class AlgorithmCost:
+    """The critical path and traffic of a collective algorithm.
 
     Attributes:
-        latency_terms: messages that wait for each other on the longest path.
-        critical_bytes: bytes that wait for each other on the longest path.
-        reduced_bytes: bytes that are reduced on the longest path.
-        messages: messages sent, by rank.
-        pairs: (sender, receiver, bytes), each pair of ranks once.
-        share_of_target: for a complete exchange, instead of `pairs`: what each rank gets from each other one.
+        latency_terms: Number of messages on the critical path.
+        critical_bytes: Bytes sent on the critical path.
+        reduced_bytes: Bytes reduced on the critical path.
+        messages: Number of messages sent by each rank.
+        pairs: `(sender, receiver, bytes)`, with one entry per pair of ranks.
+        bytes_per_target: For all-to-all, instead of `pairs`: bytes that each rank receives from every other rank.
     """
 
     latency_terms: int
     critical_bytes: int
     reduced_bytes: int
     messages: tuple[int, ...]
-    pairs: tuple[Message, ...] = ()
-    share_of_target: tuple[int, ...] = ()
+    pairs: tuple[MessageSpec, ...] = ()
+    bytes_per_target: tuple[int, ...] = ()
 
 
-# Rings. A share travels on without a pause, so the largest one decides.
+# Rings. Shards are forwarded without pause, so the largest one sets the time.
 
 
-def _ring_all_reduce(call: Call) -> Form:
-    """Rank r never sends share r + 1 in the first half, with which it ends it, nor share r + 2 in the second."""
-    n, parts = call.num_ranks, call.shares
-    sizes = [2 * call.nbytes - parts[(rank + 1) % n] - parts[(rank + 2) % n] for rank in range(n)]
-    return _ring(2 * (n - 1), max(parts), (n - 1) * max(parts), sizes)
+def _ring_all_reduce(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the ring cost. Rank r skips shard r + 1 in the reduce-scatter, r + 2 in the all-gather."""
+    n, shards = call.num_ranks, call.shard_sizes
+    sizes = [2 * call.nbytes - shards[(rank + 1) % n] - shards[(rank + 2) % n] for rank in range(n)]
+    return _ring(2 * (n - 1), max(shards), (n - 1) * max(shards), sizes)
 
 
-def _ring_reduce_scatter(call: Call) -> Form:
-    """Rank r ends with share r, the only one that it never sends."""
-    n, parts = call.num_ranks, call.shares
-    return _ring(n - 1, max(parts), (n - 1) * max(parts), [call.nbytes - part for part in parts])
+def _ring_reduce_scatter(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the ring reduce-scatter cost. Rank r ends with shard r, the only one it never sends."""
+    n, shards = call.num_ranks, call.shard_sizes
+    return _ring(n - 1, max(shards), (n - 1) * max(shards), [call.nbytes - shard for shard in shards])
 
 
-def _ring_all_gather(call: Call) -> Form:
-    """Rank r starts with share r, and never sends share r + 1, which comes last."""
-    n, parts = call.num_ranks, call.shares
-    return _ring(n - 1, max(parts), 0, [call.nbytes - parts[(rank + 1) % n] for rank in range(n)])
+def _ring_all_gather(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the ring all-gather cost. Rank r starts with shard r and never sends shard r + 1."""
+    n, shards = call.num_ranks, call.shard_sizes
+    return _ring(n - 1, max(shards), 0, [call.nbytes - shards[(rank + 1) % n] for rank in range(n)])
 
 
-def _ring(num_steps: int, largest: int, reduced_bytes: int, sizes: Sequence[int]) -> Form:
+def _ring(num_steps: int, largest: int, reduced_bytes: int, sizes: Sequence[int]) -> AlgorithmCost:
     n = len(sizes)
     pairs = tuple((rank, (rank + 1) % n, size) for rank, size in enumerate(sizes))
-    return Form(num_steps, num_steps * largest, reduced_bytes, (num_steps,) * n, pairs)
+    return AlgorithmCost(num_steps, num_steps * largest, reduced_bytes, (num_steps,) * n, pairs)
 
 
-def _pipeline_broadcast(call: Call) -> Form:
-    """A chain: the first segment goes down link by link, the others follow it closely."""
+def _pipeline_broadcast(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the cost of a broadcast that pipelines segments along a chain of ranks."""
     n = call.num_ranks
-    num_segments = max(1, -(-call.nbytes // call.segment))
+    num_segments = max(1, -(-call.nbytes // call.segment_size))
     messages = [num_segments] * n
     messages[call.rank(n - 1)] = 0
     pairs = tuple((call.rank(position), call.rank(position + 1), call.nbytes) for position in range(n - 1))
-    critical = (n - 2) * min(call.segment, call.nbytes) + call.nbytes
-    return Form(n - 2 + num_segments, critical, 0, tuple(messages), pairs)
+    critical = (n - 2) * min(call.segment_size, call.nbytes) + call.nbytes
+    return AlgorithmCost(n - 2 + num_segments, critical, 0, tuple(messages), pairs)
 
 
-def _pipeline_reduce(call: Call) -> Form:
-    """The same chain the other way; every segment is reduced where it arrives."""
-    there = _pipeline_broadcast(call)
-    messages = list(there.messages)
-    messages[call.root], messages[call.rank(call.num_ranks - 1)] = 0, there.messages[call.root]
-    pairs = tuple((target, source, size) for source, target, size in there.pairs)
-    return Form(there.latency_terms, there.critical_bytes, there.critical_bytes, tuple(messages), pairs)
+def _pipeline_reduce(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the cost of a pipelined reduce: the broadcast chain reversed, reducing at each hop."""
+    broadcast = _pipeline_broadcast(call)
+    messages = list(broadcast.messages)
+    messages[call.root], messages[call.rank(call.num_ranks - 1)] = 0, broadcast.messages[call.root]
+    pairs = tuple((target, source, size) for source, target, size in broadcast.pairs)
+    return AlgorithmCost(
+        broadcast.latency_terms, broadcast.critical_bytes, broadcast.critical_bytes, tuple(messages), pairs
+    )
 
 
-def _pairwise_all_to_all(call: Call) -> Form:
-    """In step s rank r sends to r + s: each step as long as its largest share."""
-    n, parts = call.num_ranks, call.shares
-    return Form(n - 1, (n - 1) * max(parts), 0, (n - 1,) * n, share_of_target=parts)
+def _pairwise_all_to_all(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the all-to-all cost if rank r sends to r + s in step s, paced by the largest shard."""
+    n, shards = call.num_ranks, call.shard_sizes
+    return AlgorithmCost(n - 1, (n - 1) * max(shards), 0, (n - 1,) * n, bytes_per_target=shards)
 
 
-def _linear_all_to_all(call: Call) -> Form:
-    """All messages at once."""
-    n, parts = call.num_ranks, call.shares
-    critical = max(call.nbytes - min(parts), (n - 1) * max(parts))
-    return Form(1, critical, 0, (n - 1,) * n, share_of_target=parts)
+def _linear_all_to_all(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the cost of an all-to-all that sends all messages concurrently."""
+    n, shards = call.num_ranks, call.shard_sizes
+    critical = max(call.nbytes - min(shards), (n - 1) * max(shards))
+    return AlgorithmCost(1, critical, 0, (n - 1,) * n, bytes_per_target=shards)
 
 
 # Algorithms in rounds: everything follows from the messages of each round.
 
 
-def _in_rounds(num_ranks: int, rounds: Sequence[Sequence[Message]], num_reducing: int = 0) -> Form:
-    """A form from rounds that follow each other; what arrives in the first `num_reducing` rounds is reduced."""
+def _cost_of_rounds(num_ranks: int, rounds: Sequence[Sequence[MessageSpec]], num_reducing: int = 0) -> AlgorithmCost:
+    """Return the cost of sequential rounds, of which the first `num_reducing` reduce their data."""
     pairs: dict[tuple[int, int], int] = {}
     messages = [0] * num_ranks
     critical = reduced = 0
@@ -157,131 +159,142 @@ def _in_rounds(num_ranks: int, rounds: Sequence[Sequence[Message]], num_reducing
             into[target] = into.get(target, 0) + size
         critical += max(max(out.values()), max(into.values()))
         reduced += max(into.values()) if number < num_reducing else 0
-    return Form(len(rounds), critical, reduced, tuple(messages), tuple((*pair, size) for pair, size in pairs.items()))
+    return AlgorithmCost(
+        len(rounds), critical, reduced, tuple(messages), tuple((*pair, size) for pair, size in pairs.items())
+    )
 
 
-def _backwards(rounds: Sequence[Sequence[Message]]) -> list[list[Message]]:
+def _reverse_rounds(rounds: Sequence[Sequence[MessageSpec]]) -> list[list[MessageSpec]]:
     return [[(target, source, size) for source, target, size in messages] for messages in reversed(rounds)]
 
 
-def _tree_rounds(call: Call, size: Callable[[int, int], int]) -> list[list[Message]]:
-    """A binomial tree to the root; `size(position, end)` is what the subtree of these positions sends."""
+def _tree_rounds(call: CollectiveArgs, size: Callable[[int, int], int]) -> list[list[MessageSpec]]:
+    """Return the rounds of a binomial tree to the root. A subtree sends `size(position, end)` bytes."""
     n, rounds, distance = call.num_ranks, [], 1
     while distance < n:
         senders = range(distance, n, 2 * distance)
-        rounds.append([(call.rank(at), call.rank(at - distance), size(at, min(at + distance, n))) for at in senders])
+        rounds.append(
+            [
+                (call.rank(index), call.rank(index - distance), size(index, min(index + distance, n)))
+                for index in senders
+            ]
+        )
         distance *= 2
     return rounds
 
 
-def _whole_tree(call: Call) -> list[list[Message]]:
+def _full_buffer_tree(call: CollectiveArgs) -> list[list[MessageSpec]]:
     return _tree_rounds(call, lambda position, end: call.nbytes)
 
 
-def _shares_tree(call: Call) -> list[list[Message]]:
-    parts, before = call.shares, [0]
+def _sharded_tree(call: CollectiveArgs) -> list[list[MessageSpec]]:
+    shards, offsets = call.shard_sizes, [0]
     for position in range(call.num_ranks):
-        before.append(before[-1] + parts[call.rank(position)])
-    return _tree_rounds(call, lambda position, end: before[end] - before[position])
+        offsets.append(offsets[-1] + shards[call.rank(position)])
+    return _tree_rounds(call, lambda position, end: offsets[end] - offsets[position])
 
 
-def _tree_all_reduce(call: Call) -> Rounds:
-    rounds = _whole_tree(call)
-    return [*rounds, *_backwards(rounds)], len(rounds)
+def _tree_all_reduce(call: CollectiveArgs) -> Rounds:
+    rounds = _full_buffer_tree(call)
+    return [*rounds, *_reverse_rounds(rounds)], len(rounds)
 
 
-def _tree_reduce(call: Call) -> Rounds:
-    rounds = _whole_tree(call)
+def _tree_reduce(call: CollectiveArgs) -> Rounds:
+    rounds = _full_buffer_tree(call)
     return rounds, len(rounds)
 
 
-def _tree_broadcast(call: Call) -> Rounds:
-    return _backwards(_whole_tree(call)), 0
+def _tree_broadcast(call: CollectiveArgs) -> Rounds:
+    return _reverse_rounds(_full_buffer_tree(call)), 0
 
 
-def _tree_gather(call: Call) -> Form:
-    return _in_rounds(call.num_ranks, _shares_tree(call))
+def _tree_gather(call: CollectiveArgs) -> AlgorithmCost:
+    return _cost_of_rounds(call.num_ranks, _sharded_tree(call))
 
 
-def _tree_scatter(call: Call) -> Form:
-    return _in_rounds(call.num_ranks, _backwards(_shares_tree(call)))
+def _tree_scatter(call: CollectiveArgs) -> AlgorithmCost:
+    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_sharded_tree(call)))
 
 
-def _to_root(call: Call, sizes: Sequence[int]) -> list[list[Message]]:
+def _to_root(call: CollectiveArgs, sizes: Sequence[int]) -> list[list[MessageSpec]]:
     return [[(rank, call.root, size) for rank, size in enumerate(sizes) if rank != call.root]]
 
 
-def _linear_reduce(call: Call) -> Form:
-    return _in_rounds(call.num_ranks, _to_root(call, [call.nbytes] * call.num_ranks), 1)
+def _linear_reduce(call: CollectiveArgs) -> AlgorithmCost:
+    return _cost_of_rounds(call.num_ranks, _to_root(call, [call.nbytes] * call.num_ranks), 1)
 
 
-def _linear_broadcast(call: Call) -> Form:
-    return _in_rounds(call.num_ranks, _backwards(_to_root(call, [call.nbytes] * call.num_ranks)))
+def _linear_broadcast(call: CollectiveArgs) -> AlgorithmCost:
+    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_to_root(call, [call.nbytes] * call.num_ranks)))
 
 
-def _linear_gather(call: Call) -> Form:
-    return _in_rounds(call.num_ranks, _to_root(call, call.shares))
+def _linear_gather(call: CollectiveArgs) -> AlgorithmCost:
+    return _cost_of_rounds(call.num_ranks, _to_root(call, call.shard_sizes))
 
 
-def _linear_scatter(call: Call) -> Form:
-    return _in_rounds(call.num_ranks, _backwards(_to_root(call, call.shares)))
+def _linear_scatter(call: CollectiveArgs) -> AlgorithmCost:
+    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_to_root(call, call.shard_sizes)))
 
 
-def _dissemination(call: Call) -> Form:
-    """In round k every rank tells the one 2^k further on."""
+def _dissemination(call: CollectiveArgs) -> AlgorithmCost:
+    """Return the cost of a dissemination barrier: in round k, rank r notifies rank r + 2^k."""
     n = call.num_ranks
     distances = [1 << k for k in range((n - 1).bit_length())]
-    return _in_rounds(n, [[(rank, (rank + distance) % n, 0) for rank in range(n)] for distance in distances])
+    return _cost_of_rounds(n, [[(rank, (rank + distance) % n, 0) for rank in range(n)] for distance in distances])
 
 
-# Recursive exchange works on powers of two: of the first ranks, every second one hands its data to the next and waits.
+# Recursive algorithms need a power of two, so each surplus rank sends its data to the next rank and waits.
 
 
-def members(num_ranks: int) -> tuple[list[int], list[int]]:
-    """The ranks that take part in the recursion, and those that hand their data to the next rank."""
+def power_of_two_ranks(num_ranks: int) -> tuple[list[int], list[int]]:
+    """Return the ranks that run the recursion, and the surplus ranks that fold into their successor."""
     size = 1 << (num_ranks.bit_length() - 1)
     num_extra = num_ranks - size
-    return [2 * at + 1 if at < num_extra else at + num_extra for at in range(size)], list(range(0, 2 * num_extra, 2))
+    return [2 * index + 1 if index < num_extra else index + num_extra for index in range(size)], list(
+        range(0, 2 * num_extra, 2)
+    )
 
 
-def _folded(call: Call, extras: Sequence[int], rounds: list[list[Message]], num_reducing: int) -> Rounds:
-    """The recursion between the round that takes the extra ranks' data in and the one that gives them the result."""
+def _add_fold_rounds(
+    call: CollectiveArgs, extras: Sequence[int], rounds: list[list[MessageSpec]], num_reducing: int
+) -> Rounds:
+    """Add a first round that collects the surplus ranks' data and a last that returns the result."""
     if extras:
         fold = [(rank, rank + 1, call.nbytes) for rank in extras]
-        rounds, num_reducing = [fold, *rounds, *_backwards([fold])], num_reducing + 1
+        rounds, num_reducing = [fold, *rounds, *_reverse_rounds([fold])], num_reducing + 1
     return rounds, num_reducing
 
 
-def _recursive_doubling(call: Call) -> Rounds:
-    """In round k, partners at distance 2^k exchange everything."""
-    inside, extras = members(call.num_ranks)
+def _recursive_doubling(call: CollectiveArgs) -> Rounds:
+    """Return rounds in which partners at distance 2^k exchange their full buffers."""
+    participants, extras = power_of_two_ranks(call.num_ranks)
     rounds, distance = [], 1
-    while distance < len(inside):
-        rounds.append([(rank, inside[at ^ distance], call.nbytes) for at, rank in enumerate(inside)])
+    while distance < len(participants):
+        rounds.append([(rank, participants[index ^ distance], call.nbytes) for index, rank in enumerate(participants)])
         distance *= 2
-    return _folded(call, extras, rounds, len(rounds))
+    return _add_fold_rounds(call, extras, rounds, len(rounds))
 
 
-def _halving_doubling(call: Call) -> Rounds:
-    """Partners exchange halves of what they hold until each has one share; then the same way back, doubling."""
-    inside, extras = members(call.num_ranks)
-    parts, before = shares(call.nbytes, len(inside), call.element), [0]
-    for part in parts:
-        before.append(before[-1] + part)
+def _halving_doubling(call: CollectiveArgs) -> Rounds:
+    """Return the rounds of a recursive-halving reduce-scatter and a recursive-doubling all-gather."""
+    participants, extras = power_of_two_ranks(call.num_ranks)
+    shards, offsets = shard_sizes(call.nbytes, len(participants), call.element_size), [0]
+    for shard in shards:
+        offsets.append(offsets[-1] + shard)
     halving = []
-    distance = len(inside) // 2
+    distance = len(participants) // 2
     while distance:
         messages = []
-        for at, rank in enumerate(inside):
-            partner = at ^ distance
+        for index, rank in enumerate(participants):
+            partner = index ^ distance
             first = partner - partner % distance  # the half that the partner keeps
-            messages.append((rank, inside[partner], before[first + distance] - before[first]))
+            messages.append((rank, participants[partner], offsets[first + distance] - offsets[first]))
         halving.append(messages)
         distance //= 2
-    return _folded(call, extras, [*halving, *_backwards(halving)], len(halving))
+    return _add_fold_rounds(call, extras, [*halving, *_reverse_rounds(halving)], len(halving))
 
 
-ROUNDS: dict[str, dict[str, Callable[[Call], Rounds]]] = {
+ROUNDS: dict[str, dict[str, Callable[[CollectiveArgs], Rounds]]] = {
     "all_reduce": {
         "halving_doubling": _halving_doubling,
         "recursive_doubling": _recursive_doubling,
@@ -290,27 +303,31 @@ ROUNDS: dict[str, dict[str, Callable[[Call], Rounds]]] = {
     "broadcast": {"tree": _tree_broadcast},
     "reduce": {"tree": _tree_reduce},
 }
-"""Kind -> name -> the rounds of an algorithm, where we have it in sends and receives too and it is no ring."""
+"""Round generators by collective type and name, for the point-to-point algorithms except rings."""
 
 
-def _form_of(kind: str, name: str) -> Callable[[Call], Form]:
-    return lambda call: _in_rounds(call.num_ranks, *ROUNDS[kind][name](call))
+def _round_based(kind: str, name: str) -> Callable[[CollectiveArgs], AlgorithmCost]:
+    return lambda call: _cost_of_rounds(call.num_ranks, *ROUNDS[kind][name](call))
 
 
-ALGORITHMS: dict[str, dict[str, Callable[[Call], Form]]] = {
+ALGORITHMS: dict[str, dict[str, Callable[[CollectiveArgs], AlgorithmCost]]] = {
     "all_reduce": {
         "ring": _ring_all_reduce,
-        "halving_doubling": _form_of("all_reduce", "halving_doubling"),
-        "recursive_doubling": _form_of("all_reduce", "recursive_doubling"),
-        "tree": _form_of("all_reduce", "tree"),
+        "halving_doubling": _round_based("all_reduce", "halving_doubling"),
+        "recursive_doubling": _round_based("all_reduce", "recursive_doubling"),
+        "tree": _round_based("all_reduce", "tree"),
     },
     "reduce_scatter": {"ring": _ring_reduce_scatter},
     "all_gather": {"ring": _ring_all_gather},
-    "broadcast": {"tree": _form_of("broadcast", "tree"), "pipeline": _pipeline_broadcast, "linear": _linear_broadcast},
-    "reduce": {"tree": _form_of("reduce", "tree"), "pipeline": _pipeline_reduce, "linear": _linear_reduce},
+    "broadcast": {
+        "tree": _round_based("broadcast", "tree"),
+        "pipeline": _pipeline_broadcast,
+        "linear": _linear_broadcast,
+    },
+    "reduce": {"tree": _round_based("reduce", "tree"), "pipeline": _pipeline_reduce, "linear": _linear_reduce},
     "gather": {"linear": _linear_gather, "tree": _tree_gather},
     "scatter": {"linear": _linear_scatter, "tree": _tree_scatter},
     "all_to_all": {"pairwise": _pairwise_all_to_all, "linear": _linear_all_to_all},
     "barrier": {"dissemination": _dissemination},
 }
-"""Kind -> name -> algorithm."""
+"""Cost functions by collective type and algorithm name."""

@@ -1,20 +1,20 @@
-"""Closed forms of collectives: time, bytes and messages of each algorithm, and what it puts on which link.
+"""Analytical models of collectives: time, bytes, messages and link loads of each algorithm.
 
-    T = latency_terms * alpha + critical_bytes / rate + reduced_bytes * gamma
+    T = latency_terms * alpha + critical_bytes / bandwidth + reduced_bytes * gamma
 
-A `CollectivePlan` is plain data: whoever simulates a collective as one fluid activity takes its traffic, whoever
-estimates it takes `time`, and both agree. Bytes are exact integers, also where the ranks' shares are unequal.
+A `CollectivePlan` is plain data. The simulator runs its traffic as one fluid flow, the analytical models call `time`,
+and the two agree. Byte counts are exact integers, even with unequal shards.
 
-What `nbytes` is, with n ranks:
+With n ranks, `nbytes` is the size of:
 
-    all_reduce, reduce, broadcast   the buffer of a rank
-    reduce_scatter                  the input of a rank, which keeps one of n shares
-    all_gather                      the output of a rank, which gave one of n shares
-    gather, scatter                 the n shares together, at the root
-    all_to_all                      what a rank gives: n shares, one of them for itself
+    all_reduce, reduce, broadcast   one rank's buffer
+    reduce_scatter                  one rank's input, of which it keeps one of n shards
+    all_gather                      one rank's output, to which it contributes one of n shards
+    gather, scatter                 all n shards at the root
+    all_to_all                      one rank's input: n shards, including its own
     barrier                         nothing
 
-Thresholds in `choose` are chosen, not measured. Sources of the forms: `geartrain.perf.comm.algorithms`.
+The thresholds in `choose_algorithm` are assumed, not measured. For sources, see `geartrain.perf.comm.algorithms`.
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from geartrain.common.errors import UnknownName
-from geartrain.perf.comm.algorithms import ALGORITHMS, Call, Form, Message
+from geartrain.common.errors import UnknownNameError
+from geartrain.perf.comm.algorithms import ALGORITHMS, AlgorithmCost, CollectiveArgs, MessageSpec
 
-_RECURSIVE_LIMIT = 16 << 10  # all_reduce up to here: fewest latency terms; chosen
-_HALVING_LIMIT = 1 << 20  # all_reduce up to here: few latency terms and few bytes; chosen
-_TREE_LIMIT = 128 << 10  # broadcast and reduce, gather and scatter up to here: a tree; chosen
-_LINEAR_LIMIT = 32 << 10  # all_to_all with shares up to here: all messages at once; chosen
-SEGMENT = 128 << 10
-"""Bytes in which a pipelined broadcast or reduce is cut; chosen."""
+_RECURSIVE_LIMIT = 16 << 10  # largest all-reduce by recursive doubling (lowest latency)
+_HALVING_LIMIT = 1 << 20  # largest all-reduce by halving-doubling (low latency, few bytes)
+_TREE_LIMIT = 128 << 10  # largest broadcast, reduce, gather or scatter that uses a tree
+_LINEAR_LIMIT = 32 << 10  # largest all-to-all shard for which all messages are sent at once
+PIPELINE_SEGMENT_SIZE = 128 << 10
+"""Segment size in bytes of a pipelined broadcast or reduce (an assumption)."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CollectivePlan:
-    """One collective by one algorithm.
+    """The critical path and traffic of one collective under one algorithm.
 
     Attributes:
-        kind, algorithm, num_ranks, nbytes: what was asked for.
-        latency_terms: messages that wait for each other on the longest path.
-        critical_bytes: bytes that wait for each other on the longest path.
-        reduced_bytes: bytes that are reduced on the longest path.
-        sent, received: bytes by rank.
-        messages: messages sent, by rank.
-        pairs: (sender, receiver, bytes), each pair of ranks once. Empty if `share_of_target` is given.
-        share_of_target: for a complete exchange: each rank sends share_of_target[j] bytes to each other rank j.
-            Keeps the plan small, there being n (n - 1) pairs.
+        kind, algorithm, num_ranks, nbytes: Arguments of `plan_collective`.
+        latency_terms: Number of messages on the critical path.
+        critical_bytes: Bytes sent on the critical path.
+        reduced_bytes: Bytes reduced on the critical path.
+        sent, received: Bytes per rank.
+        messages: Number of messages sent by each rank.
+        pairs: `(sender, receiver, bytes)`, with one entry per pair of ranks. Empty if `bytes_per_target` is set.
+        bytes_per_target: For all-to-all, the bytes that rank j receives from every other rank. This avoids storing n (n
+            - 1) pairs.
     """
 
     kind: str
@@ -60,26 +60,27 @@ class CollectivePlan:
     sent: tuple[int, ...]
     received: tuple[int, ...]
     messages: tuple[int, ...]
-    pairs: tuple[Message, ...] = ()
-    share_of_target: tuple[int, ...] = ()
+    pairs: tuple[MessageSpec, ...] = ()
+    bytes_per_target: tuple[int, ...] = ()
 
     @property
     def busiest_bytes(self) -> int:
         """Bytes through the busiest rank, in its busier direction."""
         return max(max(self.sent), max(self.received))
 
-    def traffic(self) -> Iterator[Message]:
-        """(sender, receiver, bytes), each pair of ranks once; pairs without bytes may be among them."""
+    def traffic(self) -> Iterator[MessageSpec]:
+        """Yield `(sender, receiver, bytes)` once per communicating pair. The byte count may be zero."""
         yield from self.pairs
-        for target, nbytes in enumerate(self.share_of_target):
+        for target, nbytes in enumerate(self.bytes_per_target):
             for source in range(self.num_ranks):
                 if source != target:
                     yield source, target, nbytes
 
     def link_bytes(self, route: Callable[[int, int], Sequence[int]]) -> dict[int, int]:
-        """Bytes over each link, given the links from one rank to another: the usage of a fluid activity of size 1.
+        """Return the bytes on each link, given a function from a rank pair to its links.
 
-        Links in the order in which the traffic first meets them. A complete exchange asks for n (n - 1) routes.
+        This is the link usage of a fluid flow of size 1. Links appear in order of first use. An all-to-all looks up n
+        (n - 1) routes.
         """
         loads: dict[int, int] = {}
         for source, target, nbytes in self.traffic():
@@ -88,24 +89,24 @@ class CollectivePlan:
                     loads[link] = loads.get(link, 0) + nbytes
         return loads
 
-    def time(self, alpha: float, rate: float, gamma: float = 0.0) -> float:
-        """Seconds on ranks that can each send and receive `rate` bytes per second, and meet nobody else.
+    def time(self, alpha: float, bandwidth: float, gamma: float = 0.0) -> float:
+        """Return the collective's duration in seconds without competing traffic.
 
         Args:
-            alpha: seconds of latency per message.
-            rate: bytes per second of a rank's link, each direction by itself.
-            gamma: seconds to reduce a byte.
+            alpha: Latency per message in seconds.
+            bandwidth: Bytes per second of each rank's link, per direction.
+            gamma: Seconds to reduce one byte.
         """
-        return self.fixed_time(alpha, rate, gamma) + self.busiest_bytes / rate
+        return self.fixed_time(alpha, bandwidth, gamma) + self.busiest_bytes / bandwidth
 
-    def fixed_time(self, alpha: float, rate: float, gamma: float = 0.0) -> float:
-        """The part of `time` that is not the busiest link at work: a simulator adds it to the fluid activity.
+    def fixed_time(self, alpha: float, bandwidth: float, gamma: float = 0.0) -> float:
+        """Return the part of `time` when the busiest link is idle. The simulator adds it to the flow.
 
-        Besides latency and reduction these are the bytes that wait while the busiest link is idle, as in a tree that
-        reduces before it broadcasts.
+        It covers latency, reduction and critical-path transfers on other links, as in a tree that reduces before it
+        broadcasts.
         """
         waiting = self.critical_bytes - self.busiest_bytes
-        return self.latency_terms * alpha + waiting / rate + self.reduced_bytes * gamma
+        return self.latency_terms * alpha + waiting / bandwidth + self.reduced_bytes * gamma
 
 
 def plan_collective(
@@ -113,37 +114,39 @@ def plan_collective(
     num_ranks: int,
     nbytes: int,
     *,
-    element: int = 1,
+    element_size: int = 1,
     root: int = 0,
     algorithm: str | None = None,
-    segment: int = SEGMENT,
+    segment_size: int = PIPELINE_SEGMENT_SIZE,
 ) -> CollectivePlan:
-    """The plan of a collective; the same arguments give the same object.
+    """Return the plan of a collective. Results are cached.
 
     Args:
-        kind: a key of `ALGORITHMS`.
-        num_ranks: ranks that take part.
-        nbytes: bytes, see the top of this module; a multiple of `element`.
-        element: bytes that stay together when a buffer is cut into shares.
-        root: the rank that gives or gets everything, where there is one.
-        algorithm: takes the place of the choice by size.
-        segment: bytes in which a pipeline is cut.
+        kind: Collective type, a key of `ALGORITHMS`.
+        num_ranks: Group size.
+        nbytes: Size in bytes (see the module docstring); a multiple of `element_size`.
+        element_size: Granularity of sharding, in bytes.
+        root: Root rank, for collectives that have one.
+        algorithm: Algorithm name, or None to select by size.
+        segment_size: Segment size of pipelined algorithms, in bytes.
 
     Example:
         >>> plan = plan_collective("all_reduce", 4, 40, element=4, algorithm="ring")
         >>> plan.latency_terms, plan.sent, sum(plan.sent)
         (6, (60, 64, 60, 56), 240)
     """
-    return _plan(kind, choose(kind, num_ranks, nbytes, algorithm), num_ranks, nbytes, element, root, segment)
+    return _build_plan(
+        kind, choose_algorithm(kind, num_ranks, nbytes, algorithm), num_ranks, nbytes, element_size, root, segment_size
+    )
 
 
-def choose(kind: str, num_ranks: int, nbytes: int, algorithm: str | None = None) -> str:
-    """The algorithm that is used: the one asked for, else by size: few latency terms for little, few bytes for much."""
+def choose_algorithm(kind: str, num_ranks: int, nbytes: int, algorithm: str | None = None) -> str:
+    """Return `algorithm` if given; otherwise favor latency for small sizes and bandwidth for large."""
     if kind not in ALGORITHMS:
-        raise UnknownName("collective", kind, ALGORITHMS)
+        raise UnknownNameError("collective", kind, ALGORITHMS)
     if algorithm is not None:
         if algorithm not in ALGORITHMS[kind]:
-            raise UnknownName(f"algorithm of {kind}", algorithm, ALGORITHMS[kind])
+            raise UnknownNameError(f"algorithm of {kind}", algorithm, ALGORITHMS[kind])
         return algorithm
     if kind == "all_reduce":
         if nbytes <= _RECURSIVE_LIMIT:
@@ -159,34 +162,36 @@ def choose(kind: str, num_ranks: int, nbytes: int, algorithm: str | None = None)
 
 
 @lru_cache(maxsize=4096)
-def _plan(
-    kind: str, algorithm: str, num_ranks: int, nbytes: int, element: int, root: int, segment: int
+def _build_plan(
+    kind: str, algorithm: str, num_ranks: int, nbytes: int, element_size: int, root: int, segment_size: int
 ) -> CollectivePlan:
-    if num_ranks < 1 or not 0 <= root < num_ranks or nbytes < 0 or element < 1 or segment < 1:
-        asked = f"{num_ranks} ranks, root {root}, {nbytes} bytes, elements of {element}, segments of {segment}"
-        raise ValueError(f"a {kind} cannot have {asked}; sizes are positive and the root is one of the ranks")
+    if num_ranks < 1 or not 0 <= root < num_ranks or nbytes < 0 or element_size < 1 or segment_size < 1:
+        arguments = (
+            f"{num_ranks} ranks, root {root}, {nbytes} bytes, elements of {element_size}, segments of {segment_size}"
+        )
+        raise ValueError(f"a {kind} cannot have {arguments}; sizes are positive and the root is one of the ranks")
     if num_ranks == 1:
-        form = Form(0, 0, 0, (0,))
+        cost = AlgorithmCost(0, 0, 0, (0,))
     else:
-        form = ALGORITHMS[kind][algorithm](Call(num_ranks, nbytes, element, root, segment))
+        cost = ALGORITHMS[kind][algorithm](CollectiveArgs(num_ranks, nbytes, element_size, root, segment_size))
     sent, received = [0] * num_ranks, [0] * num_ranks
-    for source, target, size in form.pairs:
+    for source, target, size in cost.pairs:
         sent[source] += size
         received[target] += size
-    if form.share_of_target:
-        sent = [sum(form.share_of_target) - share for share in form.share_of_target]
-        received = [(num_ranks - 1) * share for share in form.share_of_target]
+    if cost.bytes_per_target:
+        sent = [sum(cost.bytes_per_target) - shard for shard in cost.bytes_per_target]
+        received = [(num_ranks - 1) * shard for shard in cost.bytes_per_target]
     return CollectivePlan(
         kind=kind,
         algorithm=algorithm,
         num_ranks=num_ranks,
         nbytes=nbytes,
-        latency_terms=form.latency_terms,
-        critical_bytes=form.critical_bytes,
-        reduced_bytes=form.reduced_bytes,
+        latency_terms=cost.latency_terms,
+        critical_bytes=cost.critical_bytes,
+        reduced_bytes=cost.reduced_bytes,
         sent=tuple(sent),
         received=tuple(received),
-        messages=form.messages,
-        pairs=form.pairs,
-        share_of_target=form.share_of_target,
+        messages=cost.messages,
+        pairs=cost.pairs,
+        bytes_per_target=cost.bytes_per_target,
     )

@@ -1,15 +1,15 @@
-"""What collectives written in sends and receives put on the wire: bytes and messages exactly, and in which steps.
+"""Exact traffic and phases of the collectives implemented with sends and receives.
 
-    time = sum over stages of count * (messages of a round at once + adding what arrives, where it is added)
+    time = sum over phases of count * (one round of concurrent messages + the reduction, if any)
 
-Algorithms have the names of `geartrain.perf.comm.collectives`, and send the bytes of its plans. Two things are told here
-that a plan does not: which messages travel together, and that a share without elements is no message. "hierarchical" is
-here alone, since a plan does not know which ranks share a node:
+Algorithm names and byte counts match `geartrain.perf.comm.collectives`. This module also specifies which messages are
+concurrent, and counts no message for an empty shard. "hierarchical" exists only here, because plans do not know which
+ranks share a node:
 
-    fold            in each node, ranks beyond the number that the smallest node has hand everything to one of the first
-    reduce-scatter  a ring within each node: rank i ends with share i of the node's sum
-    all-reduce      for each i a ring through the ranks that hold share i, one of each node
-    all-gather      a ring within each node; then the ranks that had handed over get the result
+    fold            ranks beyond the size of the smallest node send their buffer to one of their node's first ranks
+    reduce-scatter  a ring within each node: rank i ends with shard i of the node's sum
+    all-reduce      for each i, a ring through the ranks that hold shard i, one per node
+    all-gather      a ring within each node, after which the folded ranks receive the result
 
 Sources: derived; the hierarchical scheme is the textbook one.
 """
@@ -20,170 +20,185 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from geartrain.common.errors import UnknownName
-from geartrain.perf.comm.algorithms import ROUNDS, Call, Message, shares
-from geartrain.perf.comm.collectives import SEGMENT, plan_collective
+from geartrain.common.errors import UnknownNameError
+from geartrain.perf.comm.algorithms import ROUNDS, CollectiveArgs, MessageSpec, shard_sizes
+from geartrain.perf.comm.collectives import PIPELINE_SEGMENT_SIZE, plan_collective
 from geartrain.perf.step_cost import Traffic
 
-OWN: dict[str, tuple[str, ...]] = {
+P2P_ALGORITHMS: dict[str, tuple[str, ...]] = {
     "all_reduce": ("ring", "halving_doubling", "recursive_doubling", "tree", "hierarchical"),
     "reduce_scatter": ("ring",),
     "all_gather": ("ring",),
     "broadcast": ("tree",),
     "reduce": ("tree",),
 }
-"""Kind -> the algorithms that there are in sends and receives."""
+"""The algorithms with a point-to-point implementation, by collective type."""
 
-_RING_KEEPS = {"all_reduce": (1, 2), "reduce_scatter": (0,), "all_gather": (1,)}
-"""For each half of a ring: how far from its own number the share is that a rank does not send."""
+_RING_SKIPPED_OFFSETS = {"all_reduce": (1, 2), "reduce_scatter": (0,), "all_gather": (1,)}
+"""For each ring phase, the offset from a rank's own index of the shard that it does not send."""
 
 
 @dataclass(frozen=True)
-class Stage:
-    """Rounds alike that follow each other.
+class CollectivePhase:
+    """Consecutive identical rounds of a collective.
 
     Attributes:
-        messages: what travels at once in a round; in a ring, where shares may differ by one element, the largest.
-        count: how many such rounds there are.
-        adds: whether what arrives is added to what is there.
+        messages: Concurrent messages of one round. Rings, whose shards may differ by one element, use the largest.
+        count: Number of rounds.
+        reduces: Whether received data is added to the local buffer.
     """
 
-    messages: tuple[Message, ...]
+    messages: tuple[MessageSpec, ...]
     count: int = 1
-    adds: bool = False
+    reduces: bool = False
 
 
 @dataclass(frozen=True)
 class Hierarchy:
-    """Ranks by node.
+    """Ranks grouped by node, for hierarchical collectives.
 
     Attributes:
-        nodes: the ranks of each node, in order of their first rank.
-        width: ranks of the smallest node; so many of each node take part in the rings.
+        nodes: Ranks of each node, ordered by first rank.
+        width: Size of the smallest node, which is how many ranks per node join the rings.
     """
 
     nodes: tuple[tuple[int, ...], ...]
     width: int
 
     def folds(self) -> list[tuple[int, int]]:
-        """(rank, to whom it hands everything over), in the order in which they are taken in."""
+        """Return `(surplus rank, rank that receives its buffer)` pairs in receive order."""
         return [
-            (rank, node[at % self.width]) for node in self.nodes for at, rank in enumerate(node) if at >= self.width
+            (rank, node[index % self.width])
+            for node in self.nodes
+            for index, rank in enumerate(node)
+            if index >= self.width
         ]
 
 
-def hierarchy(nodes: Sequence[int]) -> Hierarchy:
-    """The hierarchy of ranks, given the node of each.
+def build_hierarchy(nodes: Sequence[int]) -> Hierarchy:
+    """Group ranks by node, given the node index of each rank.
 
     Example:
-        >>> hierarchy((0, 0, 1, 1, 1))
+        >>> build_hierarchy((0, 0, 1, 1, 1))
         Hierarchy(nodes=((0, 1), (2, 3, 4)), width=2)
     """
-    found: dict[int, list[int]] = {}
+    ranks_by_node: dict[int, list[int]] = {}
     for rank, node in enumerate(nodes):
-        found.setdefault(node, []).append(rank)
-    return Hierarchy(tuple(map(tuple, found.values())), min(map(len, found.values())))
+        ranks_by_node.setdefault(node, []).append(rank)
+    return Hierarchy(tuple(map(tuple, ranks_by_node.values())), min(map(len, ranks_by_node.values())))
 
 
-def traffic(
+def p2p_traffic(
     kind: str, algorithm: str, numel: int, element_size: int, nodes: Sequence[int], *, root: int = 0
 ) -> tuple[Traffic, ...]:
-    """What each rank sends in one collective.
+    """Return the bytes and messages that each rank sends in one point-to-point collective.
 
     Args:
-        kind, algorithm: of `OWN`.
-        numel: elements; what they are depends on the kind, see `geartrain.perf.comm.collectives`.
-        element_size: bytes of one.
-        nodes: the node of each rank; only "hierarchical" looks at more than how many there are.
-        root: the rank that gives or gets everything, where there is one.
+        kind, algorithm: An entry of `P2P_ALGORITHMS`.
+        numel: Size in elements; see `geartrain.perf.comm.collectives` for its meaning per type.
+        element_size: Bytes per element.
+        nodes: Node index of each rank. Algorithms other than "hierarchical" use only its length.
+        root: Root rank, for collectives that have one.
 
     Example:
-        >>> traffic("all_reduce", "halving_doubling", 100, 4, range(3))[0]
+        >>> p2p_traffic("all_reduce", "halving_doubling", 100, 4, range(3))[0]
         Traffic(nbytes=400, messages=1)
     """
-    _check(kind, algorithm)
+    _check_algorithm(kind, algorithm)
     nbytes, size = numel * element_size, len(nodes)
     if algorithm == "hierarchical":
-        return _hierarchical_traffic(nbytes, element_size, hierarchy(nodes))
-    plan = plan_collective(kind, size, nbytes, element=element_size, root=root, algorithm=algorithm)
+        return _hierarchical_traffic(nbytes, element_size, build_hierarchy(nodes))
+    plan = plan_collective(kind, size, nbytes, element_size=element_size, root=root, algorithm=algorithm)
     if size == 1:
         messages: Sequence[int] = (0,)
     elif algorithm == "ring":
-        there = [share > 0 for share in shares(nbytes, size, element_size)]
-        keeps = _RING_KEEPS[kind]
-        messages = [len(keeps) * sum(there) - sum(there[(rank + k) % size] for k in keeps) for rank in range(size)]
+        nonempty = [shard > 0 for shard in shard_sizes(nbytes, size, element_size)]
+        skipped = _RING_SKIPPED_OFFSETS[kind]
+        messages = [
+            len(skipped) * sum(nonempty) - sum(nonempty[(rank + k) % size] for k in skipped) for rank in range(size)
+        ]
     else:
-        rounds, _ = ROUNDS[kind][algorithm](Call(size, nbytes, element_size, root, SEGMENT))
-        counted = Counter(source for each in rounds for source, _, sent in each if sent)
+        rounds, _ = ROUNDS[kind][algorithm](CollectiveArgs(size, nbytes, element_size, root, PIPELINE_SEGMENT_SIZE))
+        counted = Counter(source for round_messages in rounds for source, _, sent in round_messages if sent)
         messages = [counted[rank] for rank in range(size)]
     return tuple(Traffic(nbytes=sent, messages=count) for sent, count in zip(plan.sent, messages, strict=True))
 
 
-def stages(
+def p2p_phases(
     kind: str, algorithm: str, numel: int, element_size: int, nodes: Sequence[int], *, root: int = 0
-) -> tuple[Stage, ...]:
-    """The steps of one collective, in order; arguments as for `traffic`."""
-    _check(kind, algorithm)
+) -> tuple[CollectivePhase, ...]:
+    """Return the phases of one collective in order. See `p2p_traffic` for the arguments."""
+    _check_algorithm(kind, algorithm)
     nbytes, size = numel * element_size, len(nodes)
     if size == 1:
         return ()
     if algorithm == "hierarchical":
-        return tuple(_hierarchical_stages(nbytes, element_size, hierarchy(nodes)))
+        return tuple(_hierarchical_phases(nbytes, element_size, build_hierarchy(nodes)))
     if algorithm == "ring":
-        adding = _ring_stage([range(size)], [shares(nbytes, size, element_size)[0]], adds=True)
-        passing = Stage(adding.messages, adding.count)
-        return {"all_reduce": (adding, passing), "reduce_scatter": (adding,), "all_gather": (passing,)}[kind]
-    rounds, num_reducing = ROUNDS[kind][algorithm](Call(size, nbytes, element_size, root, SEGMENT))
-    return tuple(Stage(tuple(each), adds=number < num_reducing) for number, each in enumerate(rounds))
+        reducing = _ring_phase([range(size)], [shard_sizes(nbytes, size, element_size)[0]], reduces=True)
+        forwarding = CollectivePhase(reducing.messages, reducing.count)
+        return {"all_reduce": (reducing, forwarding), "reduce_scatter": (reducing,), "all_gather": (forwarding,)}[kind]
+    rounds, num_reducing = ROUNDS[kind][algorithm](
+        CollectiveArgs(size, nbytes, element_size, root, PIPELINE_SEGMENT_SIZE)
+    )
+    return tuple(
+        CollectivePhase(tuple(round_messages), reduces=number < num_reducing)
+        for number, round_messages in enumerate(rounds)
+    )
 
 
-def _check(kind: str, algorithm: str) -> None:
-    if kind not in OWN:
-        raise UnknownName("collective of our own", kind, OWN)
-    if algorithm not in OWN[kind]:
-        raise UnknownName(f"algorithm of {kind} of our own", algorithm, OWN[kind])
+def _check_algorithm(kind: str, algorithm: str) -> None:
+    if kind not in P2P_ALGORITHMS:
+        raise UnknownNameError("collective of our own", kind, P2P_ALGORITHMS)
+    if algorithm not in P2P_ALGORITHMS[kind]:
+        raise UnknownNameError(f"algorithm of {kind} of our own", algorithm, P2P_ALGORITHMS[kind])
 
 
-def _hierarchical_traffic(nbytes: int, element: int, ranks: Hierarchy) -> tuple[Traffic, ...]:
-    """The traffic of the parts, added up."""
+def _hierarchical_traffic(nbytes: int, element_size: int, ranks: Hierarchy) -> tuple[Traffic, ...]:
+    """Return the per-rank traffic of a hierarchical all-reduce, summed over its phases."""
     sent = [Traffic() for node in ranks.nodes for _ in node]
-    whole = Traffic(nbytes=nbytes, messages=1) if nbytes else Traffic()
-    for rank, takes in ranks.folds():
-        sent[rank] += whole
-        sent[takes] += whole
-    inner = [
-        traffic(kind, "ring", nbytes // element, element, range(ranks.width))
+    full_buffer = Traffic(nbytes=nbytes, messages=1) if nbytes else Traffic()
+    for rank, receiver in ranks.folds():
+        sent[rank] += full_buffer
+        sent[receiver] += full_buffer
+    intra_node = [
+        p2p_traffic(kind, "ring", nbytes // element_size, element_size, range(ranks.width))
         for kind in ("reduce_scatter", "all_gather")
     ]
-    for at, share in enumerate(shares(nbytes, ranks.width, element)):
-        outer = traffic("all_reduce", "ring", share // element, element, range(len(ranks.nodes)))
-        for node, between in zip(ranks.nodes, outer, strict=True):
-            sent[node[at]] += inner[0][at] + between + inner[1][at]
+    for index, shard in enumerate(shard_sizes(nbytes, ranks.width, element_size)):
+        inter_node = p2p_traffic("all_reduce", "ring", shard // element_size, element_size, range(len(ranks.nodes)))
+        for node, between in zip(ranks.nodes, inter_node, strict=True):
+            sent[node[index]] += intra_node[0][index] + between + intra_node[1][index]
     return tuple(sent)
 
 
-def _hierarchical_stages(nbytes: int, element: int, ranks: Hierarchy) -> Iterator[Stage]:
+def _hierarchical_phases(nbytes: int, element_size: int, ranks: Hierarchy) -> Iterator[CollectivePhase]:
     width, num_nodes = ranks.width, len(ranks.nodes)
-    parts = shares(nbytes, width, element)
-    layers: dict[int, list[Message]] = {}
+    parts = shard_sizes(nbytes, width, element_size)
+    layers: dict[int, list[MessageSpec]] = {}
     for node in ranks.nodes:
-        for at in range(width, len(node)):
-            layers.setdefault(at // width, []).append((node[at], node[at % width], nbytes))
-    yield from (Stage(tuple(messages), adds=True) for messages in layers.values())
-    inner = _ring_stage([node[:width] for node in ranks.nodes], [parts[0]] * num_nodes, adds=True)
-    columns = [[node[at] for node in ranks.nodes] for at in range(width)]
-    outer = _ring_stage(columns, [shares(part, num_nodes, element)[0] for part in parts], adds=True)
-    yield from (inner, outer, Stage(outer.messages, outer.count), Stage(inner.messages, inner.count))
+        for index in range(width, len(node)):
+            layers.setdefault(index // width, []).append((node[index], node[index % width], nbytes))
+    yield from (CollectivePhase(tuple(messages), reduces=True) for messages in layers.values())
+    intra_node = _ring_phase([node[:width] for node in ranks.nodes], [parts[0]] * num_nodes, reduces=True)
+    columns = [[node[index] for node in ranks.nodes] for index in range(width)]
+    inter_node = _ring_phase(columns, [shard_sizes(part, num_nodes, element_size)[0] for part in parts], reduces=True)
+    yield from (
+        intra_node,
+        inter_node,
+        CollectivePhase(inter_node.messages, inter_node.count),
+        CollectivePhase(intra_node.messages, intra_node.count),
+    )
     for messages in layers.values():
-        yield Stage(tuple((target, source, size) for source, target, size in messages))
+        yield CollectivePhase(tuple((target, source, size) for source, target, size in messages))
 
 
-def _ring_stage(rings: Sequence[Sequence[int]], largest: Sequence[int], *, adds: bool) -> Stage:
-    """Rings of one length that turn at once, each with its largest share."""
+def _ring_phase(rings: Sequence[Sequence[int]], largest: Sequence[int], *, reduces: bool) -> CollectivePhase:
+    """Return a phase of concurrent, equally long rings, each sending its largest shard."""
     messages = [
-        (rank, ring[(at + 1) % len(ring)], share)
-        for ring, share in zip(rings, largest, strict=True)
-        for at, rank in enumerate(ring)
+        (rank, ring[(index + 1) % len(ring)], shard)
+        for ring, shard in zip(rings, largest, strict=True)
+        for index, rank in enumerate(ring)
         if len(ring) > 1
     ]
-    return Stage(tuple(messages), len(rings[0]) - 1, adds)
+    return CollectivePhase(tuple(messages), len(rings[0]) - 1, reduces)

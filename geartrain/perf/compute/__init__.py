@@ -1,1 +1,1 @@
-"""Closed forms: what computing and communicating takes, in seconds and bytes, without running anything."""
+"""Compute models, which estimate the time of operators without running them."""

@@ -1,9 +1,9 @@
-"""What a piece of work costs a device: `Work`, the models that price it, and the times of a workload's step.
+"""Operator costs (`OpCost`), the compute models that turn them into seconds, and step times.
 
-Roofline    from the device's description
-Constant    the same for every kernel
-Measured    from a table measured on a host
-Profiled    from a profile of a device, kernel by kernel: `geartrain.perf.compute.profile`
+Roofline           uses the device's peak rates
+ConstantCompute    uses the same time for every kernel
+MeasuredCompute    uses a table measured on a host
+ProfiledCompute    uses a per-kernel device profile; see `geartrain.perf.compute.profile`
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
 from geartrain.common.cache import Memo, Same
-from geartrain.common.errors import ConfigurationError, UnknownName
-from geartrain.common.spec_string import number, split_pairs
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.spec_string import parse_float, parse_key_values
 from geartrain.common.units import format_exact, parse_time
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.lanes import Fronts
-from geartrain.perf.compute.lanes import Launch as Launch
-from geartrain.perf.compute.table import Table
-from geartrain.perf.workload.spec import Kernel, Layer, Lookup, Workload
+from geartrain.perf.compute.stream_clocks import KernelLaunch as KernelLaunch
+from geartrain.perf.compute.stream_clocks import StreamClocks
+from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """Work of one kernel, or of a run of kernels, on a device.
+class OpCost:
+    """The FLOPs, memory traffic and launches of one kernel or a sequence of kernels.
 
     Attributes:
-        name: for the timeline, e.g. "aten.mm".
-        flop: floating-point operations.
-        nbytes: device-memory traffic.
-        dtype: of the arithmetic, a key of `Device.flops`.
-        num_kernels: launches.
-        key: what a measured table knows it by (operation, shapes, types), or None.
-        parts: the kernels of a run of kernels, where they are known; models that know no kinds of kernels ignore them.
-        lookup: the table that a kernel looks up rows of, with their number in `per_sample`.
+        name: Label in the timeline, e.g. "aten.mm".
+        flop: Floating-point operations.
+        nbytes: Device-memory traffic in bytes.
+        dtype: Compute dtype, a key of `Device.flops`.
+        num_kernels: Number of kernel launches.
+        key: `(operator, shapes, dtypes)` for lookup in a timing table, or None.
+        kernels: Costs of the individual kernels, if known. Only per-kernel compute models use them.
+        lookup: Embedding access pattern, with the total number of lookups in `per_sample`.
     """
 
     name: str
@@ -48,15 +48,15 @@ class Work:
     dtype: str = "fp32"
     num_kernels: int = 1
     key: Any = None
-    parts: tuple[Work, ...] = field(default=(), hash=False)
-    lookup: Lookup | None = None
+    kernels: tuple[OpCost, ...] = field(default=(), hash=False)
+    lookup: EmbeddingLookup | None = None
 
 
-def kernel_work(kernel: Kernel, samples: float) -> Work:
-    """The work of a kernel on so many samples, known by the key that the same operation has when it is run."""
-    shapes = tuple(tuple(round(fixed + samples * each) for fixed, each in shape) for shape in kernel.shapes)
+def kernel_op_cost(kernel: Kernel, samples: float) -> OpCost:
+    """Return a kernel's cost at batch size `samples`, with the same key as the executed operator."""
+    shapes = tuple(tuple(round(fixed + samples * per_sample) for fixed, per_sample in shape) for shape in kernel.shapes)
     lookup = kernel.lookup
-    return Work(
+    return OpCost(
         name=kernel.op,
         flop=kernel.flop[0] + samples * kernel.flop[1],
         nbytes=kernel.nbytes[0] + samples * kernel.nbytes[1],
@@ -66,89 +66,91 @@ def kernel_work(kernel: Kernel, samples: float) -> Work:
     )
 
 
-_parts: Memo[tuple[Work, ...]] = Memo(4096)
+_kernel_cost_cache: Memo[tuple[OpCost, ...]] = Memo(4096)
 
 
-def _kernel_works(kernels: tuple[Kernel, ...], samples: float) -> tuple[Work, ...]:
-    """The kernels of a layer one by one; worked out once, since the blocks of a model share them."""
+def _kernel_op_costs(kernels: tuple[Kernel, ...], samples: float) -> tuple[OpCost, ...]:
+    """Return the cost of each kernel of a layer. Cached, because repeated blocks share kernels."""
 
-    def make() -> tuple[Work, ...]:
-        return tuple(work for kernel in kernels for work in [kernel_work(kernel, samples)] * kernel.count)
+    def make() -> tuple[OpCost, ...]:
+        return tuple(op_cost for kernel in kernels for op_cost in [kernel_op_cost(kernel, samples)] * kernel.count)
 
-    return _parts.get((Same(kernels), samples), make) if kernels else ()
+    return _kernel_cost_cache.get((Same(kernels), samples), make) if kernels else ()
 
 
 class ComputeModel(ABC):
-    """Prices work on a device. `str(model)` is the text that `parse_compute` reads."""
+    """Base class for estimators of operator time. `parse_compute` parses their `str()`."""
 
     @property
-    def queued(self) -> bool:
-        """Whether the device has two lanes: the host launches ahead, and times follow from how `launches` fit together.
+    def is_async(self) -> bool:
+        """Whether the host launches kernels asynchronously, so that times follow from `launches`.
 
-        Else a piece of work takes its `seconds`, whatever comes before.
+        Otherwise each operator takes `seconds`, regardless of what precedes it.
         """
         return False
 
     @property
-    def caches(self) -> bool:
-        """Whether look-ups are priced by what a cache has of their rows, so that the skew of the data counts."""
+    def models_lookup_cache(self) -> bool:
+        """Whether embedding lookups depend on the cache hit rate, and thus on the skew of the data."""
         return False
 
     @property
-    def loop(self) -> float:
-        """Seconds of a step beside all its work, in the training loop itself."""
+    def loop_overhead(self) -> float:
+        """The overhead of the training loop in seconds per step, excluding operators."""
         return 0.0
 
     @abstractmethod
-    def seconds(self, work: Work, device: Device) -> float: ...
+    def seconds(self, op_cost: OpCost, device: Device) -> float: ...
 
-    def launches(self, work: Work, device: Device) -> tuple[Launch, ...]:
-        """The kernels of a piece of work on two lanes; one that costs the host nothing where a model has one lane."""
-        return (Launch(0.0, self.seconds(work, device)),)
+    def launches(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
+        """Return the host and device time of each kernel. Synchronous models have no host time."""
+        return (KernelLaunch(0.0, self.seconds(op_cost, device)),)
 
     def report(self) -> tuple[str, ...]:
-        """What a reader of the results must know of how the work was priced."""
+        """Return notes for the user on how compute times were estimated."""
         return ()
 
 
-_told: set[tuple[str, str]] = set()
+_warned: set[tuple[str, str]] = set()
 
 
 def _warn(message: str) -> None:
     warnings.warn(message, stacklevel=4)
 
 
-class Missing:
-    """Who is told, once, that a device gives no compute rate for a data type; by default a warning says so."""
+class MissingDtypeWarning:
+    """Holds the handler called once when a device lacks a FLOP rate for a dtype. It warns by default."""
 
-    tell: Callable[[str], None] = staticmethod(_warn)
+    handler: Callable[[str], None] = staticmethod(_warn)
 
 
-def _flops(device: Device, dtype: str) -> float:
+def _peak_flops(device: Device, dtype: str) -> float:
     rates = device.flops
     for known, rate in rates.items():
         if known == dtype:
             return rate
-    # Whole numbers that no matrix unit multiplies run at the rate of fp32 everywhere, so there is nothing to tell.
-    if (device.name, dtype) not in _told and dtype not in ("fp32", "int8"):
-        _told.add((device.name, dtype))
-        Missing.tell(f"device {device.name!r} gives no compute rate for {dtype}; its rate for fp32 is used")
+    # Without a matrix unit, integers run at the fp32 rate on every device, so no warning is needed.
+    if (device.name, dtype) not in _warned and dtype not in ("fp32", "int8"):
+        _warned.add((device.name, dtype))
+        MissingDtypeWarning.handler(
+            f"device {device.name!r} gives no compute rate for {dtype}; its rate for fp32 is used"
+        )
     return device.flops_of("fp32")
 
 
 @dataclass(frozen=True)
 class Roofline(ComputeModel):
-    """The slower of arithmetic and memory, after the launches.
+    """Roofline compute model: launch overhead plus the slower of arithmetic and memory traffic.
 
-        seconds = num_kernels * launch_overhead + max(flop / (flops[dtype] * efficiency), nbytes / memory_rate)
+        seconds = num_kernels * launch_overhead + max(flop / (flops[dtype] * efficiency), nbytes / memory_bandwidth)
+
+    Use it to compare devices and clusters by their data sheets. It is optimistic for small kernels. A dtype that the
+    device does not list uses the fp32 rate, with one warning.
+
+        Roofline(0.5).seconds(OpCost("mm", flop=1e9, nbytes=0), device)
 
     Args:
-        efficiency: share of the peak compute rate that is reached, in (0, 1].
-
-    When to use: to compare devices and clusters by their data sheets. It is optimistic for small kernels.
-    A data type that the device does not list is priced at fp32, with a warning once.
-
-        Roofline(0.5).seconds(Work("mm", flop=1e9, nbytes=0), device)
+        efficiency: Achieved fraction of peak FLOP/s, in (0, 1].
     """
 
     efficiency: float = 1.0
@@ -162,20 +164,20 @@ class Roofline(ComputeModel):
     def __str__(self) -> str:
         return "roofline" if self.efficiency == 1 else f"roofline:efficiency={self.efficiency!r}"
 
-    def seconds(self, work: Work, device: Device) -> float:
-        launch = work.num_kernels * device.launch_overhead
-        memory = work.nbytes / device.memory_bandwidth
-        if not work.flop:
+    def seconds(self, op_cost: OpCost, device: Device) -> float:
+        launch = op_cost.num_kernels * device.launch_overhead
+        memory = op_cost.nbytes / device.memory_bandwidth
+        if not op_cost.flop:
             return launch + memory
-        return launch + max(work.flop / (_flops(device, work.dtype) * self.efficiency), memory)
+        return launch + max(op_cost.flop / (_peak_flops(device, op_cost.dtype) * self.efficiency), memory)
 
 
 @dataclass(frozen=True)
-class Constant(ComputeModel):
-    """The same time for every kernel, whatever its size and the device: timelines that can be written down by hand.
+class ConstantCompute(ComputeModel):
+    """Compute model in which every kernel takes the same time, for hand-checkable timelines.
 
     Args:
-        per_kernel: seconds.
+        per_kernel: Seconds per kernel, for any size and device.
     """
 
     per_kernel: float
@@ -187,24 +189,24 @@ class Constant(ComputeModel):
     def __str__(self) -> str:
         return f"constant:{format_exact(self.per_kernel, 'time')}"
 
-    def seconds(self, work: Work, device: Device) -> float:
-        return work.num_kernels * self.per_kernel
+    def seconds(self, op_cost: OpCost, device: Device) -> float:
+        return op_cost.num_kernels * self.per_kernel
 
 
 @dataclass(frozen=True)
-class Measured(ComputeModel):
-    """Times measured on a host, the same for every device.
+class MeasuredCompute(ComputeModel):
+    """Compute model that uses times measured on one host, regardless of the device.
 
-    Work that was not measured is priced by a roofline of the best rates in the table, scaled to what its class of
-    operations (convolutions, products, the rest) reached; with nothing of its class, by `fallback`. `report` counts it.
+    An unmeasured operator uses a roofline of the table's best rates, scaled to the efficiency of its class
+    (convolution, matmul or other). `report` counts these estimates.
 
     Args:
-        table: what was measured.
-        fallback: prices what the table says nothing of.
-        path: file that the table was read from, if any.
+        table: Measured times.
+        fallback: Model for operator classes without any measurement.
+        path: File that the table was loaded from, if any.
     """
 
-    table: Table
+    table: TimingTable
     fallback: ComputeModel = field(default_factory=Roofline)
     path: str = ""
     _estimated: dict[Any, float] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -213,116 +215,116 @@ class Measured(ComputeModel):
     def __str__(self) -> str:
         return f"table:{self.path}" if self.path else "measured"
 
-    def seconds(self, work: Work, device: Device) -> float:
-        if not work.num_kernels:
+    def seconds(self, op_cost: OpCost, device: Device) -> float:
+        if not op_cost.num_kernels:
             return 0.0
-        if work.parts:
-            return sum(self.seconds(part, device) for part in work.parts)
-        entry = self.table.entries.get(work.key)
+        if op_cost.kernels:
+            return sum(self.seconds(kernel, device) for kernel in op_cost.kernels)
+        entry = self.table.entries.get(op_cost.key)
         if entry is not None:
             return entry.seconds
-        self._missed[work if work.key is None else work.key] = work.name
-        seconds = self._estimated.get(work.key) if work.key is not None else None
+        self._missed[op_cost if op_cost.key is None else op_cost.key] = op_cost.name
+        seconds = self._estimated.get(op_cost.key) if op_cost.key is not None else None
         if seconds is None:
-            guess = self.table.estimate(work.name, work.flop, work.nbytes, work.num_kernels)
-            seconds = self.fallback.seconds(work, device) if guess is None else guess
-            if work.key is not None and guess is not None:  # the fallback depends on the device
-                self._estimated[work.key] = seconds
+            estimate = self.table.estimate(op_cost.name, op_cost.flop, op_cost.nbytes, op_cost.num_kernels)
+            seconds = self.fallback.seconds(op_cost, device) if estimate is None else estimate
+            if op_cost.key is not None and estimate is not None:  # the fallback depends on the device
+                self._estimated[op_cost.key] = seconds
         return seconds
 
     def report(self) -> tuple[str, ...]:
         table, counts = self.table, Counter(self._missed.values())
-        lines = [f"times measured on {table.host}, {table.date}, {table.num_threads} thread(s): {table.what}"]
+        lines = [f"times measured on {table.host}, {table.date}, {table.num_threads} thread(s): {table.description}"]
         if counts:
             shown = ", ".join(f"{name} ({count})" for name, count in counts.most_common(5))
             lines.append(f"not in the table, so estimated: {counts.total()} operations (one per shapes), {shown}")
         return tuple(lines)
 
 
-def parse_compute(text: str, measure: Callable[[], Table] | None = None) -> ComputeModel:
-    """The model that a text stands for.
+def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -> ComputeModel:
+    """Parse a compute model from a string in one of these forms.
 
         roofline | roofline:efficiency=0.5 | constant:10 us | table:FILE | profile:NAME | profile:FILE | measured
 
     Args:
-        text: as above.
-        measure: makes a table on this host, for "measured"; refused where nothing can be run.
+        text: String to parse.
+        measure: Callable that measures a table on this host. Required for "measured".
     """
     kind, _, rest = text.partition(":")
     if kind == "roofline":
-        return Roofline(_efficiency(rest)) if rest else Roofline()
+        return Roofline(_parse_efficiency(rest)) if rest else Roofline()
     if kind == "constant" and rest:
-        return Constant(parse_time(rest))
+        return ConstantCompute(parse_time(rest))
     if kind == "profile" and rest:
-        from geartrain.perf.compute.profile import Profiled, load_profile  # which is made of the models here
+        from geartrain.perf.compute.profile import ProfiledCompute, load_profile  # avoids a circular import
 
-        return Profiled(load_profile(rest), path=rest)
+        return ProfiledCompute(load_profile(rest), path=rest)
     if kind == "table" and rest:
-        return Measured(Table.load(rest), path=rest)
+        return MeasuredCompute(TimingTable.load(rest), path=rest)
     if text == "measured":
         if measure is None:
             raise ConfigurationError("'measured' needs a task to run; give 'table:FILE' with times measured before")
-        return Measured(measure())
+        return MeasuredCompute(measure())
     known = ["roofline", "roofline:efficiency=0.5", "constant:10 us", "table:FILE", "profile:NAME|FILE", "measured"]
-    raise UnknownName("compute model", text, known)
+    raise UnknownNameError("compute model", text, known)
 
 
-def _efficiency(text: str) -> float:
-    pairs = split_pairs(text, f"roofline:{text}", ConfigurationError)
+def _parse_efficiency(text: str) -> float:
+    pairs = parse_key_values(text, f"roofline:{text}", ConfigurationError)
     try:
-        return number(pairs.pop("efficiency")) if len(pairs) == 1 else _refused(text)
+        return parse_float(pairs.pop("efficiency")) if len(pairs) == 1 else _raise_invalid_option(text)
     except (KeyError, ValueError):
-        return _refused(text)
+        return _raise_invalid_option(text)
 
 
-def _refused(text: str) -> NoReturn:
+def _raise_invalid_option(text: str) -> NoReturn:
     raise ConfigurationError(f"'roofline' knows 'efficiency=NUMBER', like efficiency=0.5, not {text!r}")
 
 
-def forward_work(workload: Workload, layer: Layer, samples: float) -> Work:
-    """The work of one layer's forward pass on so many samples."""
-    return Work(
+def forward_op_cost(workload: Workload, layer: Layer, samples: float) -> OpCost:
+    """Return the cost of a layer's forward pass at batch size `samples`."""
+    return OpCost(
         name=f"{layer.name} forward",
         flop=layer.forward_fixed_flop + samples * layer.forward_flop,
         nbytes=layer.forward_fixed_bytes + samples * layer.forward_bytes,
         dtype=workload.dtype,
         num_kernels=layer.num_kernels,
-        parts=_kernel_works(layer.forward_kernels, samples),
+        kernels=_kernel_op_costs(layer.forward_kernels, samples),
     )
 
 
-def backward_work(workload: Workload, layer: Layer, samples: float) -> Work:
-    """The work of one layer's backward pass on so many samples."""
-    return Work(
+def backward_op_cost(workload: Workload, layer: Layer, samples: float) -> OpCost:
+    """Return the cost of a layer's backward pass at batch size `samples`."""
+    return OpCost(
         name=f"{layer.name} backward",
         flop=layer.backward_fixed_flop + samples * layer.backward_flop,
         nbytes=layer.backward_fixed_bytes + samples * layer.backward_bytes,
         dtype=workload.dtype,
         num_kernels=layer.num_backward_kernels,
-        parts=_kernel_works(layer.backward_kernels, samples),
+        kernels=_kernel_op_costs(layer.backward_kernels, samples),
     )
 
 
-def update_work(workload: Workload, numel: int | None = None) -> Work:
-    """The work of the optimizer on all parameters, or on so many elements of them."""
+def update_op_cost(workload: Workload, numel: int | None = None) -> OpCost:
+    """Return the cost of an optimizer step on `numel` elements, by default all parameters."""
     elements = workload.num_parameters if numel is None else numel
-    return Work(
+    return OpCost(
         name="update",
         flop=workload.update_flop * elements,
         nbytes=workload.update_traffic * elements * workload.element_size,
         dtype=workload.dtype,
         num_kernels=workload.update_kernels,
-        parts=_kernel_works(workload.update_operations, 1) if elements == workload.num_parameters else (),
+        kernels=_kernel_op_costs(workload.update_operations, 1) if elements == workload.num_parameters else (),
     )
 
 
 @dataclass(frozen=True)
 class StepTimes:
-    """Seconds of one training step on one device, alone.
+    """Compute times of one training step on a single device, in seconds.
 
     Attributes:
-        forward, backward: per layer, both in forward order.
-        update: of the optimizer.
+        forward, backward: Time per layer, both in forward order.
+        update: Time of the optimizer step.
     """
 
     forward: tuple[float, ...]
@@ -335,39 +337,43 @@ class StepTimes:
 
 
 ROOFLINE = Roofline()
-"""The model of closed forms, unless another one is given."""
+"""The default compute model of analytical estimates."""
 
 
-_steps: Memo[StepTimes] = Memo(512)
+_step_times_cache: Memo[StepTimes] = Memo(512)
 
 
-def step_times(workload: Workload, device: Device, samples: float, model: ComputeModel = ROOFLINE) -> StepTimes:
-    """What one step on `samples` samples takes on a device, layer by layer; worked out once."""
-    # Of models only the same one counts: some keep count of what they are asked, so that equal ones differ.
-    key = (workload, device, samples, Same(model))
-    return _steps.get(key, lambda: _step_times(workload, device, samples, model))
+def step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel = ROOFLINE) -> StepTimes:
+    """Return the per-layer times of one step at batch size `samples`. Results are cached."""
+    # Key the compute model by identity: some record their queries, so equal instances are not interchangeable.
+    key = (workload, device, samples, Same(compute_model))
+    return _step_times_cache.get(key, lambda: _step_times(workload, device, samples, compute_model))
 
 
-def _step_times(workload: Workload, device: Device, samples: float, model: ComputeModel) -> StepTimes:
-    if model.queued:
-        return _queued_times(workload, device, samples, model)
+def _step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel) -> StepTimes:
+    if compute_model.is_async:
+        return _async_step_times(workload, device, samples, compute_model)
     return StepTimes(
-        forward=tuple(model.seconds(forward_work(workload, layer, samples), device) for layer in workload.layers),
-        backward=tuple(model.seconds(backward_work(workload, layer, samples), device) for layer in workload.layers),
-        update=model.seconds(update_work(workload), device),
+        forward=tuple(
+            compute_model.seconds(forward_op_cost(workload, layer, samples), device) for layer in workload.layers
+        ),
+        backward=tuple(
+            compute_model.seconds(backward_op_cost(workload, layer, samples), device) for layer in workload.layers
+        ),
+        update=compute_model.seconds(update_op_cost(workload), device),
     )
 
 
-def _queued_times(workload: Workload, device: Device, samples: float, model: ComputeModel) -> StepTimes:
-    """The times of a device with two lanes: of each layer, how far it moves the device's front."""
-    fronts = Fronts()
+def _async_step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel) -> StepTimes:
+    """Return step times on an asynchronous device: how far each layer advances the device clock."""
+    clocks = StreamClocks()
 
-    def moved(work: Work) -> float:
-        before = fronts.device
-        for launch in model.launches(work, device):
-            fronts.run(launch)
-        return fronts.device - before
+    def advance(op_cost: OpCost) -> float:
+        before = clocks.device
+        for launch in compute_model.launches(op_cost, device):
+            clocks.run(launch)
+        return clocks.device - before
 
-    forward = [moved(forward_work(workload, layer, samples)) for layer in workload.layers]
-    backward = [moved(backward_work(workload, layer, samples)) for layer in reversed(workload.layers)]
-    return StepTimes(tuple(forward), tuple(reversed(backward)), moved(update_work(workload)))
+    forward = [advance(forward_op_cost(workload, layer, samples)) for layer in workload.layers]
+    backward = [advance(backward_op_cost(workload, layer, samples)) for layer in reversed(workload.layers)]
+    return StepTimes(tuple(forward), tuple(reversed(backward)), advance(update_op_cost(workload)))

@@ -1,10 +1,10 @@
-"""Prices of computing where ranks share a host's memory.
+"""Compute times of ranks that contend for the memory bandwidth of one host.
 
-    seconds = model * memory_slowdown / slowdown     of a kernel that passes the caches
-              model                                  of any other
+    seconds = base * memory_slowdown / slowdown     for a kernel that exceeds the cache
+              base                                  otherwise
 
-A kernel passes the caches when it moves more bytes than a rank's share of the last one, and is no product: those
-compute while they read. That all ranks are slower by `slowdown` is in the pace of their devices, see `Placement.pace`.
+A kernel exceeds the cache if it moves more bytes than a rank's share of the last-level cache. Matmuls are exempt, since
+they compute while they read. The general `slowdown` is applied by `Placement.device_speed`.
 """
 
 from __future__ import annotations
@@ -13,45 +13,53 @@ from dataclasses import dataclass
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.compute import ComputeModel, Work
-from geartrain.perf.compute.kernel_class import COMPUTING, kernel_class
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.compute.kernel_class import COMPUTE_BOUND, kernel_class
 
 
 @dataclass(frozen=True)
-class Crowded(ComputeModel):
-    """Another model's prices among ranks that share memory.
+class ContentionModel(ComputeModel):
+    """Wraps a compute model and slows memory-bound kernels of ranks that share a host.
 
     Args:
-        model: prices a rank alone.
-        factor: how many times as long kernels take that pass the caches.
-        cache: bytes of a rank's share of the last cache.
+        compute_model: Model of a rank running alone.
+        factor: Slowdown of kernels that exceed the cache.
+        cache: One rank's share of the last-level cache, in bytes.
     """
 
-    model: ComputeModel
+    compute_model: ComputeModel
     factor: float
     cache: float
 
     def __str__(self) -> str:
-        return str(self.model)
+        return str(self.compute_model)
 
     @property
-    def loop(self) -> float:
-        return self.model.loop
+    def loop_overhead(self) -> float:
+        return self.compute_model.loop_overhead
 
-    def seconds(self, work: Work, device: Device) -> float:
-        passing = (self.model.seconds(part, device) for part in work.parts or (work,) if self._passes(part))
-        return self.model.seconds(work, device) + (self.factor - 1) * sum(passing)
+    def seconds(self, op_cost: OpCost, device: Device) -> float:
+        memory_bound = (
+            self.compute_model.seconds(kernel, device)
+            for kernel in op_cost.kernels or (op_cost,)
+            if self._exceeds_cache(kernel)
+        )
+        return self.compute_model.seconds(op_cost, device) + (self.factor - 1) * sum(memory_bound)
 
     def report(self) -> tuple[str, ...]:
-        return self.model.report()
+        return self.compute_model.report()
 
-    def _passes(self, work: Work) -> bool:
-        return work.nbytes > self.cache * work.num_kernels and kernel_class(work.name) not in COMPUTING
+    def _exceeds_cache(self, op_cost: OpCost) -> bool:
+        return op_cost.nbytes > self.cache * op_cost.num_kernels and kernel_class(op_cost.name) not in COMPUTE_BOUND
 
 
-def contention(model: ComputeModel, place: Placement) -> ComputeModel:
-    """What the model's prices are among the ranks of a placement; the same where they share no memory."""
-    sharing = place.sharing
-    if sharing is None or sharing.memory_slowdown <= sharing.slowdown or model.queued:
-        return model
-    return Crowded(model, sharing.memory_slowdown / sharing.slowdown, sharing.cache / sharing.ranks)
+def with_contention(compute_model: ComputeModel, placement: Placement) -> ComputeModel:
+    """Return `compute_model` with the placement's memory contention applied, if there is any."""
+    host_contention = placement.contention
+    if host_contention is None or host_contention.memory_slowdown <= host_contention.slowdown or compute_model.is_async:
+        return compute_model
+    return ContentionModel(
+        compute_model,
+        host_contention.memory_slowdown / host_contention.slowdown,
+        host_contention.cache / host_contention.ranks,
+    )

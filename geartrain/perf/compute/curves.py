@@ -1,4 +1,4 @@
-"""How long a kernel of one kind takes on one device, as fitted to measurements."""
+"""Fitted curves of kernel time for one kernel class on one device."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from geartrain.common.units import FLOPS, TIME
 
 _Extent = Annotated[float, Field(ge=0, le=1e18)]
 
-_STEEPEST = 4.0  # slope beyond the last points; time grows in proportion to bytes there, or nearly so
+_MAX_EXTRAPOLATION_SLOPE = 4.0  # beyond the measured points, time is roughly proportional to bytes
 
 
 @dataclass(frozen=True)
 class TimeCurve:
-    """Time over bytes moved: straight lines in logarithms between points, of the last slope beyond them.
+    """Kernel time over bytes moved, interpolated and extrapolated linearly in log-log space.
 
     Args:
-        points: (bytes, seconds), both rising; bytes strictly. One alone: time grows in proportion to bytes.
+        points: `(bytes, seconds)` pairs, with strictly increasing bytes and nondecreasing seconds. With a single point,
+            time is proportional to bytes.
     """
 
     points: tuple[tuple[float, float], ...]
@@ -37,7 +38,7 @@ class TimeCurve:
             )
 
     def seconds(self, nbytes: float) -> float:
-        """What a kernel that moves so many bytes takes; one that moves less than a byte takes what one byte takes."""
+        """Return the time of a kernel that moves `nbytes` bytes, counted as at least one."""
         points, size = self.points, max(nbytes, 1.0)
         if len(points) == 1:
             return points[0][1] * size / points[0][0]
@@ -45,22 +46,23 @@ class TimeCurve:
         (x0, y0), (x1, y1) = points[right - 1], points[right]
         slope = math.log(y1 / y0) / math.log(x1 / x0)
         if not x0 <= size <= x1:
-            slope = min(slope, _STEEPEST)
+            slope = min(slope, _MAX_EXTRAPOLATION_SLOPE)
         return y0 * math.pow(size / x0, slope)
 
 
 @dataclass(frozen=True)
-class ProductFit:
-    """A matrix product of (m, k) and (k, n), whose rate grows with each extent.
+class MatmulFit:
+    """Fitted time of an (m, k) by (k, n) matmul, whose throughput grows with each dimension.
 
         seconds = overhead + 2 m n k / (rate * m / (m + h0) * n / (n + h1) * k / (k + h2))
 
-    For a convolution m is samples * height * width of what comes out, n its channels, k channels in * kernel size.
+    For a convolution, m is batch * output height * output width, n is output channels, and k is input channels * kernel
+    size.
 
     Args:
-        rate: FLOP per second of a large one.
-        halves: h0, h1, h2: the extents at which half of the rate is reached.
-        overhead: seconds.
+        rate: Asymptotic FLOP per second.
+        halves: Sizes h0, h1 and h2 at which throughput is half of `rate`.
+        overhead: Fixed time in seconds.
     """
 
     rate: Annotated[float, Field(gt=0, le=FLOPS.most)]
@@ -74,7 +76,7 @@ class ProductFit:
             )
 
     def seconds(self, m: float, n: float, k: float, count: float = 1) -> float:
-        """What `count` products at once take."""
+        """Return the time of a batch of `count` matmuls."""
         # m / (m / (m + h0)) is m + h0, which is also right for an extent of zero.
         h0, h1, h2 = self.halves
         empty = not (m and n and k)

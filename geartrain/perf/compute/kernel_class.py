@@ -1,4 +1,4 @@
-"""Kinds of kernels that are priced alike, told by the name of the operation."""
+"""Classification of operators by name into kernel classes with similar cost behavior."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ KernelClass = Literal[
     "update",
 ]
 
-COMPUTING: tuple[KernelClass, ...] = ("product", "convolution", "attention")
-"""Kernels that compute while they read; the others wait for memory."""
+COMPUTE_BOUND: tuple[KernelClass, ...] = ("product", "convolution", "attention")
+"""The compute-bound kernel classes. All others are memory-bound."""
 
 _NAMES: Mapping[KernelClass, str] = {
     "product": "mm addmm linear bmm baddbmm mv addmv dot vdot ger addbmm _addmm_activation",
@@ -41,9 +41,9 @@ _CLASSES: Mapping[str, KernelClass] = {name: kind for kind, names in _NAMES.item
 
 
 def kernel_class(op: str) -> KernelClass:
-    """The kind of an operation, told by its name, like "aten.addmm.default".
+    """Return the kernel class of an operator name such as "aten.addmm.default".
 
-    What is known by no name computes element by element, as most operations do.
+    Unknown operators are treated as elementwise.
 
     Example:
         >>> kernel_class("aten.native_layer_norm_backward.default"), kernel_class("aten.gelu.default")
@@ -58,5 +58,5 @@ def kernel_class(op: str) -> KernelClass:
         return "attention"
     if "norm" in base:
         return "normalisation"
-    # An optimizer that takes all tensors at a time runs operations on lists of them.
+    # Multi-tensor optimizers use the foreach and fused operators.
     return "update" if base.startswith(("_foreach", "_fused")) else "elementwise"

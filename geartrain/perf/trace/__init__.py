@@ -1,1 +1,1 @@
-"""What runs leave behind: logs per rank, the split of step time, files."""
+"""Run traces: per-rank logs, time breakdowns and output files."""

@@ -1,14 +1,16 @@
-"""A run as a Chrome trace, which https://ui.perfetto.dev opens: one process per rank, one thread per kind of time.
+"""Export of a run as a Chrome trace for https://ui.perfetto.dev.
 
-    steps           the steps, and what the program named itself (spans of kind "user")
-    compute         what ran on the device; where an engine does not tell, the time that nothing else explains
-    wait            the main lane stood still for another rank, a queue, a sleep
-    exposed         the main lane stood still while bytes were in flight
-    communication   every transfer from `ready` to `done`; those that overlap lie in rows of their own
-    lane NAME       what another lane of the rank stood still for, and its spans
-    lane events     planned events of the rank's machine or its wire
+Each rank is a process with these threads:
 
-Times are microseconds, rounded to a thousandth. The same run gives the same bytes.
+    steps           training steps and user-defined spans
+    compute         device activity; if the engine does not record it, all time outside stalls
+    wait            main-thread stalls for another rank, a queue or a sleep
+    exposed         main-thread stalls while data was in flight
+    communication   each transfer from `ready` to `done`; overlapping transfers get separate rows
+    lane NAME       stalls and spans of a background task
+    lane events     faults injected into the rank's node or link
+
+Times are in microseconds, rounded to three decimals. The output is deterministic.
 """
 
 from __future__ import annotations
@@ -16,153 +18,156 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from geartrain.perf.trace.intervals import Interval, without
-from geartrain.perf.trace.log import Op, RankLog, RunRecord
-from geartrain.perf.trace.split import RankSplit, Split
+from geartrain.perf.trace.breakdown import RankBreakdown, RunBreakdown
+from geartrain.perf.trace.intervals import Interval, subtract_intervals
+from geartrain.perf.trace.log import CommOp, RankLog, RunRecord
 
-MOST_STEPS = 10
-MOST_EVENTS = 200_000
+MAX_TRACE_STEPS = 10
+MAX_TRACE_EVENTS = 200_000
 
-Event = dict[str, Any]
+ChromeEvent = dict[str, Any]
 _Slice = tuple[float, float, str, str, dict[str, Any]]
 
 
-def chrome_trace(record: RunRecord, split: Split) -> dict[str, Any]:
-    """The first steps (or, of a script, the first part of the run) as an object ready for JSON.
+def chrome_trace(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
+    """Return a JSON-compatible Chrome trace of the first steps, or of the start of a script.
 
-    At most MOST_STEPS steps, fewer when there would be more than MOST_EVENTS events; the metadata says what was kept.
+    It covers at most `MAX_TRACE_STEPS` steps, and fewer if they exceed `MAX_TRACE_EVENTS` events. The metadata records
+    the window.
     """
-    window = _window(record, split)
-    events: list[Event] = []
-    for log, rank in zip(record.logs, split.ranks, strict=True):
-        happened: list[_Slice] = []
-        for one in record.incidents:
-            if log.rank in one.ranks:
-                happened.append((one.begin, one.end, "lane events", one.what, {}))
-        events.extend(_rank_events(log, rank, window, happened))
-    kept = {"engine": record.engine, "virtual": record.virtual, "begin": window[0], "end": window[1]}
-    return {"displayTimeUnit": "ms", "otherData": kept, "traceEvents": events}
+    window = _window(record, breakdown)
+    events: list[ChromeEvent] = []
+    for log, rank in zip(record.logs, breakdown.ranks, strict=True):
+        faults: list[_Slice] = []
+        for incident in record.incidents:
+            if log.rank in incident.ranks:
+                faults.append((incident.begin, incident.end, "lane events", incident.what, {}))
+        events.extend(_rank_events(log, rank, window, faults))
+    metadata = {"engine": record.engine, "virtual": record.virtual, "begin": window[0], "end": window[1]}
+    return {"displayTimeUnit": "ms", "otherData": metadata, "traceEvents": events}
 
 
-def _window(record: RunRecord, split: Split) -> Interval:
-    """The time to draw: as many steps, or as much of a run without steps, as fits."""
-    ends = sorted({step.step for rank in split.ranks for step in rank.steps})
-    num_steps = min(len(ends), MOST_STEPS)
-    last = max((rank.total.end for rank in split.ranks), default=0.0)
-    begin, end = _span_of_steps(split, set(ends[:num_steps])) if num_steps else (0.0, last)
-    while end > begin and _count(record, split, (begin, end)) > MOST_EVENTS and num_steps != 1:
+def _window(record: RunRecord, breakdown: RunBreakdown) -> Interval:
+    """Return an initial time window that fits the step and event limits."""
+    ends = sorted({step.step for rank in breakdown.ranks for step in rank.steps})
+    num_steps = min(len(ends), MAX_TRACE_STEPS)
+    last = max((rank.total.end for rank in breakdown.ranks), default=0.0)
+    begin, end = _span_of_steps(breakdown, set(ends[:num_steps])) if num_steps else (0.0, last)
+    while end > begin and _count_events(record, breakdown, (begin, end)) > MAX_TRACE_EVENTS and num_steps != 1:
         num_steps //= 2
-        end = _span_of_steps(split, set(ends[:num_steps]))[1] if num_steps else begin + (end - begin) / 2
+        end = _span_of_steps(breakdown, set(ends[:num_steps]))[1] if num_steps else begin + (end - begin) / 2
     return begin, end
 
 
-def _span_of_steps(split: Split, steps: set[int]) -> Interval:
-    chosen = [step.shares for rank in split.ranks for step in rank.steps if step.step in steps]
-    return min(shares.begin for shares in chosen), max(shares.end for shares in chosen)
+def _span_of_steps(breakdown: RunBreakdown, steps: set[int]) -> Interval:
+    chosen = [step.times for rank in breakdown.ranks for step in rank.steps if step.step in steps]
+    return min(times.begin for times in chosen), max(times.end for times in chosen)
 
 
-def _count(record: RunRecord, split: Split, window: Interval) -> int:
-    """About how many events lie in a window: transfers, times of standing still and the spans between them."""
+def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) -> int:
+    """Estimate the number of events (transfers, stalls and spans) in a window."""
     count = 0
-    for log, rank in zip(record.logs, split.ranks, strict=True):
+    for log, rank in zip(record.logs, breakdown.ranks, strict=True):
         count += sum(window[0] <= op.posted < window[1] for op in log.ops)
         count += sum(window[0] <= stall.begin < window[1] for stall in rank.stalls)
         count += sum(window[0] <= span.begin < window[1] for span in log.spans)
     return count
 
 
-def _rank_events(log: RankLog, rank: RankSplit, window: Interval, happened: Sequence[_Slice]) -> Iterator[Event]:
+def _rank_events(
+    log: RankLog, rank: RankBreakdown, window: Interval, faults: Sequence[_Slice]
+) -> Iterator[ChromeEvent]:
     lanes = sorted({b.lane for b in log.blocked} | {span.lane for span in log.spans} - {""})
-    rows = _rows(_flights(log, rank, window))
+    rows = _pack_rows(_transfers(log, rank, window))
     names = ["steps", "compute", "wait", "exposed communication"]
     names += ["communication" if row == 0 else f"communication {row + 1}" for row in range(len(rows))]
-    names += [f"lane {lane}" for lane in lanes if lane] + (["lane events"] if happened else [])
+    names += [f"lane {lane}" for lane in lanes if lane] + (["lane events"] if faults else [])
     tids = {name: tid for tid, name in enumerate(names)}
-    yield _named(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
-    yield _named(rank.rank, "process_sort_index", {"sort_index": rank.rank})
+    yield _metadata_event(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
+    yield _metadata_event(rank.rank, "process_sort_index", {"sort_index": rank.rank})
     for name, tid in tids.items():
-        yield _named(rank.rank, "thread_name", {"name": name}, tid)
-        yield _named(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
-    slices = [*_main_slices(log, rank), *_lane_slices(log), *happened]
+        yield _metadata_event(rank.rank, "thread_name", {"name": name}, tid)
+        yield _metadata_event(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
+    slices = [*_main_slices(log, rank), *_background_slices(log), *faults]
     for begin, end, thread, name, args in slices:
         begin, end = max(begin, window[0]), min(end, window[1])
         if begin < end:
             yield _slice(rank.rank, tids[thread], begin, end, name, args)
-    for row, flights in enumerate(rows):
-        for begin, end, op in flights:
+    for row, transfers in enumerate(rows):
+        for begin, end, op in transfers:
             args = {"bytes": op.nbytes, "messages": op.messages, "size": op.size, "ranks": len(op.peers)}
             if len(op.peers) <= 16:
                 args = {**args, "with": ", ".join(str(peer) for peer in op.peers)}
             yield _slice(rank.rank, tids["communication"] + row, begin, end, op.kind, {**args, "posted": op.posted})
 
 
-def _main_slices(log: RankLog, rank: RankSplit) -> Iterator[_Slice]:
+def _main_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_Slice]:
     for step in rank.steps:
-        yield step.shares.begin, step.shares.end, "steps", f"step {step.step}", step.values
+        yield step.times.begin, step.times.end, "steps", f"step {step.step}", step.values
     computed = [span for span in log.spans if span.lane == "" and span.kind == "compute"]
     for span in log.spans:
         if span.lane == "":
             yield span.begin, span.end, "compute" if span.kind == "compute" else "steps", span.name, {}
     if not computed:
-        windows = [(step.shares.begin, step.shares.end) for step in rank.steps] or [(0.0, rank.total.end)]
-        for begin, end in without(windows, [(stall.begin, stall.end) for stall in rank.stalls]):
+        windows = [(step.times.begin, step.times.end) for step in rank.steps] or [(0.0, rank.total.end)]
+        for begin, end in subtract_intervals(windows, [(stall.begin, stall.end) for stall in rank.stalls]):
             yield begin, end, "compute", "compute", {}
     for stall in rank.stalls:
         thread = "wait" if stall.kind == "wait" else "exposed communication"
-        yield stall.begin, stall.end, thread, _reason(stall.what, stall.on, stall.kind), {}
+        yield stall.begin, stall.end, thread, _stall_label(stall.reason, stall.peer, stall.kind), {}
 
 
-def _lane_slices(log: RankLog) -> Iterator[_Slice]:
+def _background_slices(log: RankLog) -> Iterator[_Slice]:
     kinds = {op.key: op.kind for op in log.ops}
     for blocked in log.blocked:
         if blocked.lane:
-            what = blocked.what if blocked.key is None else kinds.get(blocked.key, blocked.what)
+            what = blocked.reason if blocked.key is None else kinds.get(blocked.key, blocked.reason)
             yield blocked.begin, blocked.end, f"lane {blocked.lane}", f"stands in {what or 'something else'}", {}
     for span in log.spans:
         if span.lane:
             yield span.begin, span.end, f"lane {span.lane}", span.name, {}
 
 
-def _reason(what: str, on: int | None, kind: str) -> str:
-    if on is None:
+def _stall_label(what: str, peer: int | None, kind: str) -> str:
+    if peer is None:
         return what
-    return f"{what} for rank {on}" if kind == "wait" else f"{what} with rank {on}"
+    return f"{what} for rank {peer}" if kind == "wait" else f"{what} with rank {peer}"
 
 
-_Flight = tuple[float, float, Op]
+_Transfer = tuple[float, float, CommOp]
 
 
-def _flights(log: RankLog, rank: RankSplit, window: Interval) -> list[_Flight]:
-    """The transfers of a rank within the window, in the order of their begin."""
-    flights = []
+def _transfers(log: RankLog, rank: RankBreakdown, window: Interval) -> list[_Transfer]:
+    """Return a rank's transfers within the window, sorted by start time."""
+    transfers = []
     for op in log.ops:
         begin = max(rank.ready.get(op.key, op.posted), op.posted, window[0])
         end = min(op.done if op.done >= 0 else rank.total.end, window[1])
         if begin < end:
-            flights.append((begin, end, op))
-    return sorted(flights, key=lambda flight: (flight[0], flight[1]))
+            transfers.append((begin, end, op))
+    return sorted(transfers, key=lambda transfer: (transfer[0], transfer[1]))
 
 
-def _rows(flights: Iterable[_Flight]) -> list[list[_Flight]]:
-    """Rows in which nothing overlaps, since slices of one thread must nest; at least one row."""
-    rows: list[list[_Flight]] = [[]]
-    for flight in flights:
+def _pack_rows(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
+    """Pack transfers into one or more rows without overlap, since a thread's slices must nest."""
+    rows: list[list[_Transfer]] = [[]]
+    for transfer in transfers:
         for row in rows:
-            if not row or row[-1][1] <= flight[0]:
-                row.append(flight)
+            if not row or row[-1][1] <= transfer[0]:
+                row.append(transfer)
                 break
         else:
-            rows.append([flight])
+            rows.append([transfer])
     return rows
 
 
-def _slice(pid: int, tid: int, begin: float, end: float, name: str, args: dict[str, Any]) -> Event:
+def _slice(pid: int, tid: int, begin: float, end: float, name: str, args: dict[str, Any]) -> ChromeEvent:
     start = _microseconds(begin)
     length = round(_microseconds(end) - start, 3)
     return {"ph": "X", "pid": pid, "tid": tid, "ts": start, "dur": length, "name": name, "args": args}
 
 
-def _named(pid: int, kind: str, args: dict[str, Any], tid: int = 0) -> Event:
+def _metadata_event(pid: int, kind: str, args: dict[str, Any], tid: int = 0) -> ChromeEvent:
     return {"ph": "M", "pid": pid, "tid": tid, "name": kind, "args": args}
 
 

@@ -1,12 +1,12 @@
-"""What a run leaves in its folder.
+"""The output files of a run.
 
-    run.json        complete effective configuration, versions, seed, summary, cluster, closed form, totals per rank,
-                    who waited for whom, bytes per link, what each rank counted
-    steps.jsonl     a line per rank and step: loss, time, compute, wire, wait, exposed communication, bytes, messages
+    run.json        effective configuration, versions, seed, summary, cluster, analytical cost, per-rank totals,
+                    wait matrix, bytes per link and per-rank counters
+    steps.jsonl     one line per rank and step: loss, time breakdown, bytes and messages
     trace.json.gz   the first steps as a Chrome trace
 
-SI units everywhere. All files are written under a temporary name first and then renamed, run.json last: where it
-stands, the run is complete. A number that is not finite is written as null, since JSON has no other word for it.
+All values are in SI units, and non-finite numbers are written as null. Files are written under temporary names and then
+renamed. run.json comes last, so its presence marks a complete run.
 """
 
 from __future__ import annotations
@@ -27,106 +27,106 @@ from typing import Any
 from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import read_json
-from geartrain.common.write import make_folder, write_together, writing
+from geartrain.common.write import make_folder, report_write_errors, write_files_atomically
+from geartrain.perf.trace.breakdown import RankBreakdown, RunBreakdown
 from geartrain.perf.trace.chrome import chrome_trace
 from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.split import RankSplit, Split
 from geartrain.perf.trace.summary import summarise
 
-FORMAT = 1
+RUN_FORMAT_VERSION = 1
 """Version of the layout of these files."""
 
-RUN, STEPS, TRACE = "run.json", "steps.jsonl", "trace.json.gz"
+RUN_FILE, STEPS_FILE, TRACE_FILE = "run.json", "steps.jsonl", "trace.json.gz"
 
-CHECKSUM = "checksum"
-"""Key of an object's own checksum."""
+CHECKSUM_KEY = "checksum"
+"""The key under which a JSON object stores its checksum."""
 
-LARGEST = 2**30
-"""Bytes of a file of ours that is read as a whole."""
+MAX_RUN_FILE_BYTES = 2**30
+"""Size limit of an output file that is read into memory at once."""
 
 
 class RunFolder:
-    """A folder that a run may write to. Made, and found writable, before anything runs; TaskError otherwise."""
+    """The output folder of a run. It is created up front; raises `TaskError` if it is not writable."""
 
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path)
         make_folder(self.path)
 
     def begin(self) -> None:
-        """Take away what says that a run is complete: another one begins here."""
-        with writing(self.path / RUN):
-            (self.path / RUN).unlink(missing_ok=True)
+        """Remove the run.json of a previous run, so that the folder no longer looks complete."""
+        with report_write_errors(self.path / RUN_FILE):
+            (self.path / RUN_FILE).unlink(missing_ok=True)
 
     def write(
         self,
         record: RunRecord,
-        split: Split,
+        breakdown: RunBreakdown,
         *,
         config: Mapping[str, Any],
         summary: Mapping[str, Any],
         cost: Any = None,
     ) -> None:
-        """Write all three files; none of them is ever seen half-written.
+        """Write the three output files, each atomically.
 
         Args:
-            config: all that decided how the run went, the cluster and the seed included.
-            summary: what came of it.
-            cost: the strategy's closed form, if it has one.
+            config: Effective configuration, including the cluster and seed.
+            summary: Results of the run.
+            cost: The strategy's analytical cost, if any.
         """
-        lines = "".join(_line(row) + "\n" for rank in split.ranks for row in _step_rows(rank)).encode()
-        others = {STEPS: lines, TRACE: packed(chrome_trace(record, split))}
+        lines = "".join(_compact_json(row) + "\n" for rank in breakdown.ranks for row in _step_rows(rank)).encode()
+        data_files = {STEPS_FILE: lines, TRACE_FILE: gzip_json(chrome_trace(record, breakdown))}
         run = {
-            "format": FORMAT,
+            "format": RUN_FORMAT_VERSION,
             "versions": versions(),
             "config": config,
             "seed": config.get("seed"),
             "summary": summary,
             "analytical": cost,
-            "waits": [[rank, other, seconds] for (rank, other), seconds in sorted_waits(split)],
+            "waits": [[rank, other, seconds] for (rank, other), seconds in sorted_waits(breakdown)],
             "link_bytes": record.link_bytes,
             "counts": {str(log.rank): log.counts for log in record.logs if log.counts},
             **({"emulation": record.emulation} if record.emulation else {}),
-            **({"events": record.incidents, "restarts": record.restarts} if _disturbed(record) else {}),
-            **summarise(record, split),
-            "files": {name: hashlib.sha256(content).hexdigest() for name, content in others.items()},
+            **({"events": record.incidents, "restarts": record.restarts} if _had_faults(record) else {}),
+            **summarise(record, breakdown),
+            "files": {name: hashlib.sha256(content).hexdigest() for name, content in data_files.items()},
         }
-        parts = {**others, RUN: sealed(run)}
-        write_together({self.path / name: content for name, content in parts.items()})
+        contents = {**data_files, RUN_FILE: checksummed_json(run)}
+        write_files_atomically({self.path / name: content for name, content in contents.items()})
 
 
-def _disturbed(record: RunRecord) -> bool:
+def _had_faults(record: RunRecord) -> bool:
     return bool(record.incidents or record.restarts)
 
 
-def write_trace(path: str | Path, record: RunRecord, split: Split) -> None:
-    """A Chrome trace alone; packed unless the name ends in .json."""
-    target, trace = Path(path), chrome_trace(record, split)
-    content = _line(trace).encode() if target.suffix == ".json" else packed(trace)
-    write_together({target: content})
+def write_trace(path: str | Path, record: RunRecord, breakdown: RunBreakdown) -> None:
+    """Write only a Chrome trace, gzipped unless `path` ends in .json."""
+    target, trace = Path(path), chrome_trace(record, breakdown)
+    content = _compact_json(trace).encode() if target.suffix == ".json" else gzip_json(trace)
+    write_files_atomically({target: content})
 
 
 def versions() -> dict[str, str]:
-    """What computed: geartrain, Python, torch, numpy, and the kind of machine."""
-    found = {"geartrain": __version__, "python": platform.python_version(), "machine": platform.machine()}
+    """Return the versions of geartrain, Python, PyTorch and NumPy, and the machine architecture."""
+    by_component = {"geartrain": __version__, "python": platform.python_version(), "machine": platform.machine()}
     for name in ("torch", "numpy"):
         with contextlib.suppress(metadata.PackageNotFoundError):
-            found[name] = metadata.version(name)
-    return found
+            by_component[name] = metadata.version(name)
+    return by_component
 
 
-def sorted_waits(split: Split) -> list[tuple[tuple[int, int | None], float]]:
-    """The wait matrix without its zeros, in order of ranks; waiting for no rank in particular comes first."""
-    return sorted(split.waits().items(), key=lambda item: (item[0][0], -1 if item[0][1] is None else item[0][1]))
+def sorted_waits(breakdown: RunBreakdown) -> list[tuple[tuple[int, int | None], float]]:
+    """Return the nonzero wait-matrix entries by rank, each rank's unattributed wait first."""
+    return sorted(breakdown.waits().items(), key=lambda item: (item[0][0], -1 if item[0][1] is None else item[0][1]))
 
 
-def plain(value: Any) -> Any:
-    """The same in JSON's words: dataclasses as objects, tuples as lists, what is not finite as null."""
+def to_jsonable(value: Any) -> Any:
+    """Convert `value` for JSON: dataclasses to dicts, tuples to lists, non-finite floats to None."""
     if is_dataclass(value) and not isinstance(value, type):
-        return plain(asdict(value))
+        return to_jsonable(asdict(value))
     if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): to_jsonable(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [plain(item) for item in value]
+        return [to_jsonable(item) for item in value]
     if isinstance(value, bool | int | str) or value is None:
         return value
     if isinstance(value, float):
@@ -134,65 +134,68 @@ def plain(value: Any) -> Any:
     return str(value)
 
 
-def packed(value: Any) -> bytes:
-    """JSON, gzip; the same value gives the same bytes, whenever and wherever it is written."""
+def gzip_json(value: Any) -> bytes:
+    """Serialize `value` as gzipped JSON. The bytes are reproducible."""
     buffer = io.BytesIO()
     with gzip.GzipFile(filename="", fileobj=buffer, mode="wb", mtime=0, compresslevel=6) as file:
-        file.write(_line(value).encode())
+        file.write(_compact_json(value).encode())
     return buffer.getvalue()
 
 
-def readable(value: Any) -> bytes:
-    """JSON on several lines, for files that people look into."""
-    return (json.dumps(plain(value), indent=1, allow_nan=False) + "\n").encode()
+def pretty_json(value: Any) -> bytes:
+    """Serialize `value` as indented JSON."""
+    return (json.dumps(to_jsonable(value), indent=1, allow_nan=False) + "\n").encode()
 
 
-def sealed(value: Mapping[str, Any]) -> bytes:
-    """The same for an object, with a checksum in it: `read_sealed` notices when anything was changed since."""
-    content = plain(value)
-    return readable({**content, CHECKSUM: _checksum(content)})
+def checksummed_json(value: Mapping[str, Any]) -> bytes:
+    """Serialize a mapping as indented JSON with a checksum that `read_checksummed_json` verifies."""
+    content = to_jsonable(value)
+    return pretty_json({**content, CHECKSUM_KEY: _checksum(content)})
 
 
-def read_sealed(path: Path, what: str) -> dict[str, Any]:
-    """The object in a file that `sealed` made, without its checksum; ConfigurationError when it is not as written.
+def read_checksummed_json(path: Path, description: str) -> dict[str, Any]:
+    """Read a file written by `checksummed_json` and return its content without the checksum.
 
     Args:
-        path: of the file.
-        what: it is called, for messages, like "checkpoint".
+        path: File to read.
+        description: Name of the content in error messages, e.g. "checkpoint".
+
+    Raises:
+        ConfigurationError: If the checksum is missing or does not match.
     """
-    content = read_json(path, what, ConfigurationError, most=LARGEST)
-    if not isinstance(content, dict) or CHECKSUM not in content:
-        raise ConfigurationError(f"{str(path)!r} is not a {what} of this version of geartrain")
-    checksum = content.pop(CHECKSUM)
+    content = read_json(path, description, ConfigurationError, max_bytes=MAX_RUN_FILE_BYTES)
+    if not isinstance(content, dict) or CHECKSUM_KEY not in content:
+        raise ConfigurationError(f"{str(path)!r} is not a {description} of this version of geartrain")
+    checksum = content.pop(CHECKSUM_KEY)
     if checksum != _checksum(content):
-        raise ConfigurationError(f"the {what} {str(path)!r} is damaged: it is not as it was written")
+        raise ConfigurationError(f"the {description} {str(path)!r} is damaged: it is not as it was written")
     return content
 
 
 def _checksum(content: Any) -> str:
-    return hashlib.sha256(_line(content).encode()).hexdigest()
+    return hashlib.sha256(_compact_json(content).encode()).hexdigest()
 
 
-def _line(value: Any) -> str:
-    return json.dumps(plain(value), allow_nan=False, separators=(",", ":"))
+def _compact_json(value: Any) -> str:
+    return json.dumps(to_jsonable(value), allow_nan=False, separators=(",", ":"))
 
 
-def _step_rows(rank: RankSplit) -> Iterator[dict[str, Any]]:
+def _step_rows(rank: RankBreakdown) -> Iterator[dict[str, Any]]:
     for step in rank.steps:
-        shares = step.shares
+        times = step.times
         yield {
             "rank": rank.rank,
             "step": step.step,
             "loss": step.values.get("loss"),
-            "begin": shares.begin,
-            "end": shares.end,
-            "time": shares.time,
-            "compute": shares.compute,
-            "communication": shares.wire,
-            "wait": shares.wait,
-            "exposed_communication": shares.exposed_communication,
-            "hidden_communication": shares.hidden_communication,
-            "bytes": shares.bytes_sent,
-            "messages": shares.messages,
+            "begin": times.begin,
+            "end": times.end,
+            "time": times.time,
+            "compute": times.compute,
+            "communication": times.wire,
+            "wait": times.wait,
+            "exposed_communication": times.exposed_communication,
+            "hidden_communication": times.hidden_communication,
+            "bytes": times.bytes_sent,
+            "messages": times.messages,
             **{key: value for key, value in step.values.items() if key != "loss"},
         }

@@ -1,12 +1,12 @@
-"""The record of a run whose workers changed: what each generation of workers did, joined on the run's clock.
+"""Merging of the records of an elastic run, one per generation of workers, on a common clock.
 
-A generation ends when workers are lost, leave or join; the next one resumes from a checkpoint. What an earlier one did
-after that checkpoint was done again, so it counts as lost work and not as steps:
+A generation ends when workers fail, leave or join, and the next resumes from a checkpoint. Training after that
+checkpoint is repeated, so it counts as lost work rather than as steps:
 
     generation      steps of the run           lost work          restart         steps of the next generation
                     since ............. until ........... ended ........... since ...
 
-Workers keep their number in the whole run, whoever is missing.
+Workers keep their original rank throughout the merged record.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 
-from geartrain.perf.trace.log import Blocked, RankLog, RunRecord
+from geartrain.perf.trace.log import BlockedInterval, RankLog, RunRecord
 
-LOST_WORK, RESTART, AWAY = "lost work", "restart", "machine away"
+LOST_WORK, RESTART, NODE_ABSENT = "lost work", "restart", "machine away"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Generation:
-    """What the same workers did.
+    """A period of a run with a fixed set of workers.
 
     Attributes:
-        record: of its ranks; its clock is the run's.
-        workers: for each of its workers the number in the whole run.
-        since: when it began to train.
-        until: up to when what it did counts; infinite for the last one.
-        ended: when it was interrupted.
-        steps: [first, end) of those that count.
+        record: Logs of its ranks, on the run's clock.
+        workers: Original rank of each worker.
+        since: Time at which training started.
+        until: Time after which its work was lost; infinite for the last generation.
+        ended: Time at which it was interrupted.
+        steps: Half-open range of the steps that were not lost.
     """
 
     record: RunRecord
@@ -42,80 +42,88 @@ class Generation:
     steps: tuple[int, float] = (0, inf)
 
 
-def joined_generations(generations: Sequence[Generation], num_workers: int) -> RunRecord:
-    """One record of the whole run.
+def merge_generations(generations: Sequence[Generation], num_workers: int) -> RunRecord:
+    """Merge the generations of an elastic run into one record.
 
     Args:
-        generations: in order, the last one not interrupted.
-        num_workers: when nobody is missing.
+        generations: Generations in order. The last was not interrupted.
+        num_workers: Number of workers when none is missing.
     """
     last = generations[-1]
     logs: dict[int, RankLog] = {number: RankLog(number, "worker") for number in range(num_workers)}
     links: dict[str, float] = defaultdict(float)
     missed: dict[int, list[tuple[int, float]]] = defaultdict(list)
     lost: dict[int, str] = {}
-    for position, one in enumerate(generations):
-        number = _numbering(one.workers, num_workers)
-        following = generations[position + 1].since if one is not last else inf
-        for log in one.record.logs:
-            whole = logs.setdefault(number(log.rank), RankLog(number(log.rank), log.role))
-            _add(whole, log, one, position, number)
-        for worker in set(range(num_workers)) - set(one.workers):
-            missed[worker].append(one.steps)
-        for rank in one.record.lost:
-            taken = [mark.step for mark in one.record.logs[rank].steps if mark.end >= mark.begin]
-            missed[number(rank)].append((max(taken, default=one.steps[0] - 1) + 1, one.steps[1]))
-        for name, carried in one.record.link_bytes.items():
-            links[name] += carried
-        lost |= {number(rank): how for rank, how in one.record.lost.items()}
-        if following < inf:
-            for rank, whole in logs.items():
-                _add_gap(whole, one, following, rank >= num_workers or rank in one.workers)
-    number = _numbering(last.workers, num_workers)
+    for position, generation in enumerate(generations):
+        number = _rank_mapping(generation.workers, num_workers)
+        next_start = generations[position + 1].since if generation is not last else inf
+        for log in generation.record.logs:
+            merged_log = logs.setdefault(number(log.rank), RankLog(number(log.rank), log.role))
+            _append_log(merged_log, log, generation, position, number)
+        for worker in set(range(num_workers)) - set(generation.workers):
+            missed[worker].append(generation.steps)
+        for rank in generation.record.lost:
+            finished = [mark.step for mark in generation.record.logs[rank].steps if mark.end >= mark.begin]
+            missed[number(rank)].append((max(finished, default=generation.steps[0] - 1) + 1, generation.steps[1]))
+        for name, nbytes in generation.record.link_bytes.items():
+            links[name] += nbytes
+        lost |= {number(rank): cause for rank, cause in generation.record.lost.items()}
+        if next_start < inf:
+            for rank, merged_log in logs.items():
+                _add_gap(merged_log, generation, next_start, rank >= num_workers or rank in generation.workers)
+    number = _rank_mapping(last.workers, num_workers)
     results = {number(rank): result for rank, result in enumerate(last.record.results)}
     end = max(log.end for log in last.record.logs)
     for rank, log in logs.items():
         if rank not in results and log.end < end:
-            log.blocked.append(Blocked(max(log.end, last.since), end, None, "", AWAY))
+            log.blocked.append(BlockedInterval(max(log.end, last.since), end, None, "", NODE_ABSENT))
             log.end = end
     ordered = sorted(logs)
     return replace(
         last.record,
         logs=[logs[rank] for rank in ordered],
         results=[results.get(rank) for rank in ordered],
-        wall=sum(one.record.wall for one in generations),
+        wall=sum(generation.record.wall for generation in generations),
         link_bytes=dict(links),
         lost=lost,
         missed=dict(missed),
     )
 
 
-def _numbering(workers: Sequence[int], num_workers: int) -> Callable[[int], int]:
-    """Rank in a generation -> number in the run; services come after all workers."""
+def _rank_mapping(workers: Sequence[int], num_workers: int) -> Callable[[int], int]:
+    """Return a function from a generation's ranks to original ranks. Services follow all workers."""
     return lambda rank: workers[rank] if rank < len(workers) else num_workers + rank - len(workers)
 
 
-def _add(whole: RankLog, log: RankLog, of: Generation, position: int, number: Callable[[int], int]) -> None:
-    """Add what counts of a rank's log."""
+def _append_log(
+    merged_log: RankLog, log: RankLog, generation: Generation, position: int, to_run_rank: Callable[[int], int]
+) -> None:
+    """Append the entries of a rank's log that were not lost to a restart."""
     for op in log.ops:
-        if of.since <= op.posted < of.until and (of.until == inf or 0 <= op.done <= of.until):
-            peers = tuple(number(peer) for peer in op.peers)
-            whole.ops.append(replace(op, key=(position, *op.key), peers=peers))
+        if generation.since <= op.posted < generation.until and (
+            generation.until == inf or 0 <= op.done <= generation.until
+        ):
+            peers = tuple(to_run_rank(peer) for peer in op.peers)
+            merged_log.ops.append(replace(op, key=(position, *op.key), peers=peers))
     for blocked in log.blocked:
-        if of.since <= blocked.begin < of.until:
+        if generation.since <= blocked.begin < generation.until:
             key = None if blocked.key is None else (position, *blocked.key)
-            whole.blocked.append(replace(blocked, key=key, end=min(blocked.end, of.until)))
-    whole.spans += [span for span in log.spans if of.since <= span.begin and span.end <= of.until]
-    whole.steps += [mark for mark in log.steps if of.since <= mark.begin and of.steps[0] <= mark.step < of.steps[1]]
+            merged_log.blocked.append(replace(blocked, key=key, end=min(blocked.end, generation.until)))
+    merged_log.spans += [span for span in log.spans if generation.since <= span.begin and span.end <= generation.until]
+    merged_log.steps += [
+        mark
+        for mark in log.steps
+        if generation.since <= mark.begin and generation.steps[0] <= mark.step < generation.steps[1]
+    ]
     for name, value in log.counts.items():
-        whole.counts[name] = whole.counts.get(name, 0.0) + value
-    whole.end = max(whole.end, min(log.end, of.until))
+        merged_log.counts[name] = merged_log.counts.get(name, 0.0) + value
+    merged_log.end = max(merged_log.end, min(log.end, generation.until))
 
 
-def _add_gap(whole: RankLog, after: Generation, following: float, present: bool) -> None:
-    """Until the next generation begins, nothing is learned."""
-    parts = [(after.until, after.ended, LOST_WORK), (after.ended, following, RESTART)]
-    for begin, end, what in parts if present else [(after.since, following, AWAY)]:
+def _add_gap(merged_log: RankLog, generation: Generation, next_start: float, present: bool) -> None:
+    """Record the time until the next generation as lost work and restart, or as absence."""
+    parts = [(generation.until, generation.ended, LOST_WORK), (generation.ended, next_start, RESTART)]
+    for begin, end, reason in parts if present else [(generation.since, next_start, NODE_ABSENT)]:
         if end > begin:
-            whole.blocked.append(Blocked(begin, end, None, "", what))
-    whole.end = following
+            merged_log.blocked.append(BlockedInterval(begin, end, None, "", reason))
+    merged_log.end = next_start

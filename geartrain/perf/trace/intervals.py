@@ -1,7 +1,6 @@
-"""Sorted, disjoint intervals of time: joined, cut out of each other, and measured within windows.
+"""Union, difference and measurement of sorted, disjoint time intervals.
 
-Sums are taken in the order of time and never over more than one window, so a window in which nothing lies measures
-exactly 0.
+Sums run in time order and restart for each window, so an empty window measures exactly 0.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ Interval = tuple[float, float]
 """(begin, end) in seconds."""
 
 
-def merged(intervals: Iterable[Interval]) -> list[Interval]:
-    """The union, sorted and disjoint; empty intervals vanish."""
+def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
+    """Return the union as sorted, disjoint, nonempty intervals."""
     union: list[Interval] = []
     for begin, end in sorted(intervals):
         if end <= begin:
@@ -26,8 +25,8 @@ def merged(intervals: Iterable[Interval]) -> list[Interval]:
     return union
 
 
-def without(intervals: Sequence[Interval], holes: Sequence[Interval]) -> list[Interval]:
-    """The parts of `intervals` outside `holes`; both sorted and disjoint."""
+def subtract_intervals(intervals: Sequence[Interval], holes: Sequence[Interval]) -> list[Interval]:
+    """Return the parts of `intervals` outside `holes`. Both must be sorted and disjoint."""
     rest: list[Interval] = []
     first = 0
     for begin, end in intervals:
@@ -44,8 +43,8 @@ def without(intervals: Sequence[Interval], holes: Sequence[Interval]) -> list[In
     return rest
 
 
-def measured(intervals: Sequence[Interval], windows: Sequence[Interval]) -> list[float]:
-    """Seconds of `intervals` within each window; both sorted, each disjoint in itself (windows may touch)."""
+def overlap_per_window(intervals: Sequence[Interval], windows: Sequence[Interval]) -> list[float]:
+    """Return the seconds of `intervals` in each window. Both are sorted and disjoint; windows may touch."""
     lengths: list[float] = []
     first = 0
     for begin, end in windows:

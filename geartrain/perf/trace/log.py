@@ -1,7 +1,7 @@
-"""What a rank writes down while it runs, on every engine: transfers, the times it stood still, spans, steps.
+"""The per-rank log that every engine records: transfers, blocked intervals, spans and steps.
 
-An engine fills one `RankLog` per rank. Nothing here interprets: `geartrain.perf.trace.split` joins the logs of all ranks
-and says which part of a blocked interval was communication and which was waiting for a slower rank.
+A `RankLog` holds raw events. `geartrain.perf.trace.breakdown` combines the logs of all ranks to divide blocked time into
+communication and waiting for slower ranks.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from typing import Any
 from geartrain.common.units import format_time
 
 OpKey = tuple[Any, ...]
-"""Names one transfer or collective the same on every rank that takes part.
+"""Identifier of a transfer or collective, equal on all participating ranks.
 
 (group, sequence) or (group, source, destination, tag, n).
 """
 
 
 @dataclass(slots=True)
-class Op:
-    """One rank's part in a transfer or collective.
+class CommOp:
+    """One rank's record of a transfer or collective.
 
     Attributes:
-        key: the same on all ranks that take part.
-        kind: "all_reduce", "send", "recv", ...
-        nbytes: payload bytes this rank sends.
-        messages: messages this rank sends.
-        posted: when this rank entered it (seconds).
-        done: when it was complete on this rank; below zero while it is not.
-        lane: which lane of the rank posted it; "" is the main one.
-        peers: global ranks that take part, this one included.
-        size: payload bytes of the operation as the user sees it (the tensor).
+        key: Identifier shared by all participating ranks.
+        kind: Operation type, such as "all_reduce", "send" or "recv".
+        nbytes: Payload bytes sent by this rank.
+        messages: Number of messages sent by this rank.
+        posted: Time at which this rank entered the operation, in seconds.
+        done: Time at which it completed on this rank; negative until then.
+        lane: Name of the background task that posted it, or "" for the main thread.
+        peers: Global ranks of all participants, including this one.
+        size: Size of the user's tensor in bytes.
     """
 
     key: OpKey
@@ -46,14 +46,14 @@ class Op:
 
 
 @dataclass(slots=True)
-class Blocked:
-    """An interval in which a lane of the rank stood still for an operation (with no key: for a queue, a sleep, ...)."""
+class BlockedInterval:
+    """An interval in which a rank blocked on operation `key` or, if None, on a queue, sleep, etc."""
 
     begin: float
     end: float
     key: OpKey | None
     lane: str
-    what: str = ""
+    reason: str = ""
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class Span:
 
 @dataclass(slots=True)
 class StepMark:
-    """One training step of one rank; `values` holds loss, samples, staleness, ... as given."""
+    """One training step of one rank. `values` holds logged metrics such as loss and staleness."""
 
     step: int
     begin: float
@@ -79,12 +79,12 @@ class StepMark:
 
 @dataclass(slots=True)
 class RankLog:
-    """All that one rank wrote down. `end` is when its program ended."""
+    """All events recorded by one rank. `end` is the time at which its program ended."""
 
     rank: int
     role: str
-    ops: list[Op] = field(default_factory=list)
-    blocked: list[Blocked] = field(default_factory=list)
+    ops: list[CommOp] = field(default_factory=list)
+    blocked: list[BlockedInterval] = field(default_factory=list)
     spans: list[Span] = field(default_factory=list)
     steps: list[StepMark] = field(default_factory=list)
     counts: dict[str, float] = field(default_factory=dict)
@@ -93,13 +93,13 @@ class RankLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Incident:
-    """A planned event that happened.
+    """An injected fault that occurred during a run.
 
     Attributes:
-        begin, end: seconds on the run's clock; `end` is infinite for what lasted.
-        what: as in the cluster file, like "slows to 0.3 for 10 s".
-        where: the machine or wire, like "node-3".
-        ranks: those that it concerned, if the event names machines.
+        begin, end: Seconds on the run's clock. `end` is infinite for a permanent fault.
+        what: Action as written in the cluster file, e.g. "slows to 0.3 for 10 s".
+        where: Affected node or link, e.g. "node-3".
+        ranks: Affected ranks, if the fault names nodes.
     """
 
     begin: float
@@ -111,15 +111,15 @@ class Incident:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
-    """Workers went or came, and training went on with those who were there.
+    """A restart of training after workers left or joined.
 
     Attributes:
-        time: when training was interrupted.
-        resumed: when it went on.
-        step: with which step.
-        lost_work: seconds of training before `time` that had to be done again.
-        workers: how many went on.
-        why: like "node-3 died".
+        time: Time at which training was interrupted.
+        resumed: Time at which it resumed.
+        step: First step after resuming.
+        lost_work: Seconds of training before `time` that had to be repeated.
+        workers: Number of workers after the restart.
+        why: Cause, e.g. "node-3 died".
     """
 
     time: float
@@ -130,32 +130,31 @@ class Restart:
     why: str
 
     def __str__(self) -> str:
-        """In words."""
-        went_on = f"{self.workers} workers continued {format_time(self.resumed - self.time)} later"
-        return f"{self.why}; {went_on}, {format_time(self.lost_work)} of work was lost"
+        """Describe the restart in one sentence."""
+        resumed = f"{self.workers} workers continued {format_time(self.resumed - self.time)} later"
+        return f"{self.why}; {resumed}, {format_time(self.lost_work)} of work was lost"
 
 
 @dataclass(kw_only=True)
 class RunRecord:
-    """What an engine hands back.
+    """The logs and results that an engine returns for a run.
 
     Attributes:
         engine: "real", "emulated" or "simulated".
-        logs: one per rank, workers first.
-        results: what `main(ctx)` returned on each rank (None where it raised or was cut short).
-        wall: real seconds the run took.
-        virtual: True when the times in the logs are virtual.
-        interrupted: why the run ended before its time, if it did.
-        link_bytes: bytes carried per link by name, where the engine knows links; emulated ones count headers, too.
-        emulation: what an emulated run was made of: links and their rates, delays asked for and measured, compute that
-            was slept, and what to bear in mind.
-        lost: rank -> how it died, of the workers that the others went on without; such a log ends where it was killed,
-            or is empty.
-        findings: what was noticed about the program that went on all the same, e.g. ranks in different steps.
-        missed: worker -> [first, end) of steps that were taken without it.
-        incidents: planned events that happened.
-        restarts: in order.
-        notes: what a reader must know of how it was run, e.g. what stood in for GPUs.
+        logs: One log per rank, workers first.
+        results: Return value of `main(ctx)` on each rank; None if it raised or was interrupted.
+        wall: Wall-clock duration in seconds.
+        virtual: Whether the logs use virtual time.
+        interrupted: Reason why the run ended early, if it did.
+        link_bytes: Bytes per link name, if the engine models links. Emulated links include headers.
+        emulation: Setup of an emulated run: link bandwidths, requested and measured delays, compute replaced by sleeps,
+            and caveats.
+        lost: Cause of death of each worker that the run continued without. Its log is truncated or empty.
+        findings: Non-fatal problems detected in the program, e.g. ranks in different steps.
+        missed: For each worker, half-open ranges of the steps taken without it.
+        incidents: Injected faults that occurred.
+        restarts: Restarts in order.
+        notes: Caveats about the run, e.g. the use of fake CUDA devices.
     """
 
     engine: str

@@ -1,4 +1,4 @@
-"""What a long computation tells of how it goes on."""
+"""Progress reporting for long computations."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from contextlib import contextmanager
 from typing import Protocol
 
 
-class Progress(Protocol):
-    """Told what runs and what is done; a bar, lines, or nothing."""
+class ProgressReporter(Protocol):
+    """Interface that is notified when an item starts or finishes, e.g. to draw a progress bar."""
 
     def start(self, what: str) -> None: ...
 
     def done(self, what: str) -> None: ...
 
 
-class Silent:
-    """Tells nothing."""
+class NullProgress:
+    """A progress reporter that shows nothing."""
 
     def start(self, what: str) -> None:
         return
@@ -26,6 +26,6 @@ class Silent:
 
 
 @contextmanager
-def silent() -> Iterator[Progress]:
-    """In place of what would show how it goes on."""
-    yield Silent()
+def no_progress() -> Iterator[ProgressReporter]:
+    """Yield a progress reporter that shows nothing."""
+    yield NullProgress()

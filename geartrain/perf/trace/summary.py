@@ -1,4 +1,4 @@
-"""What a run of a script came to: plain data for `--json`, a table and one sentence for people."""
+"""Summary of a script's run: plain data for `--json`, a table and a one-sentence diagnosis."""
 
 from __future__ import annotations
 
@@ -10,55 +10,55 @@ from typing import Any
 from rich.table import Table
 
 from geartrain.common.units import format_size, format_time
+from geartrain.perf.trace.breakdown import RankBreakdown, RunBreakdown
 from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.split import RankSplit, Split
-from geartrain.perf.trace.text import time_text
+from geartrain.perf.trace.text import format_table_time
 
-MOST_ROWS = 16
-"""Ranks that get a row each; of more, the table shows the extremes and the median."""
+MAX_RANK_ROWS = 16
+"""Maximum number of ranks listed individually. Larger runs show minimum, median and maximum."""
 
-_LATE = 0.01  # ranks that end within this share of the run's time of the last one count as the last, too
+_TIE_TOLERANCE = 0.01  # ranks that end within this fraction of the run time are tied for last
 _COLUMNS = ("time", "compute", "exposed_communication", "wait", "bytes_sent", "messages")
 
 
-def summarise(record: RunRecord, split: Split) -> dict[str, Any]:
-    """SI units. `time` is when the last rank ended: virtual seconds under the simulated engine, real ones elsewhere."""
-    slowest = _slowest(split)
-    lost = [f"Rank {rank} {how}; the others continued." for rank, how in record.lost.items()]
+def summarise(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
+    """Summarize a run in SI units. `time` is when the last rank ended, in virtual time if simulated."""
+    slowest = _slowest(breakdown)
+    lost = [f"Rank {rank} {cause}; the others continued." for rank, cause in record.lost.items()]
     return {
         "engine": record.engine,
         "virtual": record.virtual,
-        "time": max((rank.total.time for rank in split.ranks), default=0.0),
+        "time": max((rank.total.time for rank in breakdown.ranks), default=0.0),
         "wall": record.wall,
         "interrupted": record.interrupted,
-        "lost": {str(rank): how for rank, how in record.lost.items()},
-        "ranks": [_row(rank) for rank in split.ranks],
-        "slowest": _reasons(split, slowest) if slowest else None,
-        "sentence": " ".join([*lost, _sentence(split, slowest) if slowest else "No rank has run."]),
+        "lost": {str(rank): cause for rank, cause in record.lost.items()},
+        "ranks": [_row(rank) for rank in breakdown.ranks],
+        "slowest": _stall_reasons(breakdown, slowest) if slowest else None,
+        "sentence": " ".join([*lost, _describe_slowest(breakdown, slowest) if slowest else "No rank has run."]),
     }
 
 
 def summary_table(summary: dict[str, Any]) -> Table:
-    """The summary's ranks as a table."""
+    """Format the per-rank rows of a summary as a table."""
     clock = "virtual" if summary["virtual"] else "wall"
     title = f"{summary['engine']}: {format_time(summary['time'])} of {clock} time on {len(summary['ranks'])} rank(s)"
     table = Table(title=title, title_justify="left")
     for name in ("rank", "time", "compute", "exposed comm.", "wait", "bytes sent", "messages"):
         table.add_column(name, justify="left" if name == "rank" else "right", no_wrap=True)
     for label, row in _rows(summary["ranks"]):
-        times = [time_text(row[name]) for name in _COLUMNS[:4]]
+        times = [format_table_time(row[name]) for name in _COLUMNS[:4]]
         table.add_row(label, *times, format_size(row["bytes_sent"]), f"{row['messages']:.6g}")
     return table
 
 
 def _rows(ranks: Sequence[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
-    if len(ranks) <= MOST_ROWS:
+    if len(ranks) <= MAX_RANK_ROWS:
         return [(f"{row['rank']}" if row["role"] == "worker" else f"{row['rank']} {row['role']}", row) for row in ranks]
     kinds = (("min", min), ("median", median), ("max", max))
     return [(label, {name: pick(row[name] for row in ranks) for name in _COLUMNS}) for label, pick in kinds]
 
 
-def _row(rank: RankSplit) -> dict[str, Any]:
+def _row(rank: RankBreakdown) -> dict[str, Any]:
     total = rank.total
     return {
         "rank": rank.rank,
@@ -73,46 +73,49 @@ def _row(rank: RankSplit) -> dict[str, Any]:
     }
 
 
-def _slowest(split: Split) -> RankSplit | None:
-    """The rank that ended last; among those that ended with it, the one that stood still least."""
-    if not split.ranks:
+def _slowest(breakdown: RunBreakdown) -> RankBreakdown | None:
+    """Return the rank that ended last, breaking ties by the least stall time."""
+    if not breakdown.ranks:
         return None
-    last = max(rank.total.end for rank in split.ranks)
-    late = [rank for rank in split.ranks if rank.total.end >= last * (1 - _LATE)]
-    return min(late, key=lambda rank: (rank.total.wait + rank.total.exposed_communication, rank.rank))
+    last = max(rank.total.end for rank in breakdown.ranks)
+    tied = [rank for rank in breakdown.ranks if rank.total.end >= last * (1 - _TIE_TOLERANCE)]
+    return min(tied, key=lambda rank: (rank.total.wait + rank.total.exposed_communication, rank.rank))
 
 
-def _reasons(split: Split, slowest: RankSplit) -> dict[str, Any]:
-    """What the slowest rank stood still for, most first, and how long the others waited for it."""
+def _stall_reasons(breakdown: RunBreakdown, slowest: RankBreakdown) -> dict[str, Any]:
+    """Return the slowest rank's stalls by cause, longest first, and how long others waited for it."""
     seconds: dict[tuple[str, str, int | None], float] = defaultdict(float)
     for stall in slowest.stalls:
-        seconds[stall.kind, stall.what, stall.on] += stall.end - stall.begin
+        seconds[stall.kind, stall.reason, stall.peer] += stall.end - stall.begin
     ordered = sorted(seconds.items(), key=lambda item: -item[1])
     return {
         "rank": slowest.rank,
-        "stalls": [{"kind": kind, "what": what, "on": on, "seconds": length} for (kind, what, on), length in ordered],
-        "waited_for": sum(length for (_, on), length in split.waits().items() if on == slowest.rank),
+        "stalls": [
+            {"kind": kind, "what": reason, "on": peer, "seconds": duration}
+            for (kind, reason, peer), duration in ordered
+        ],
+        "waited_for": sum(duration for (_, peer), duration in breakdown.waits().items() if peer == slowest.rank),
     }
 
 
-def _sentence(split: Split, slowest: RankSplit) -> str:
-    reasons = _reasons(split, slowest)
+def _describe_slowest(breakdown: RunBreakdown, slowest: RankBreakdown) -> str:
+    reasons = _stall_reasons(breakdown, slowest)
     total = slowest.total
     share = f"{total.compute / total.time:.0%} of it computing" if total.time > 0 else "doing nothing"
-    tied = any(rank.total.end > total.end for rank in split.ranks)
-    among = f" (it waited least of those that ended within {_LATE:.0%})" if tied else ""
+    tied = any(rank.total.end > total.end for rank in breakdown.ranks)
+    among = f" (it waited least of those that ended within {_TIE_TOLERANCE:.0%})" if tied else ""
     begin = f"Slowest is rank {slowest.rank}{among}: {format_time(total.time)}, {share}"
     if not reasons["stalls"]:
         end = "it never waited"
     else:
-        most = reasons["stalls"][0]
-        length, what = format_time(most["seconds"]), most["what"]
-        if most["kind"] == "communication":
-            other = "" if most["on"] is None else f" with rank {most['on']}"
-            end = f"longest stall {length}, in {what}{other}"
+        longest = reasons["stalls"][0]
+        duration, reason = format_time(longest["seconds"]), longest["what"]
+        if longest["kind"] == "communication":
+            other = "" if longest["on"] is None else f" with rank {longest['on']}"
+            end = f"longest stall {duration}, in {reason}{other}"
         else:
-            other = "" if most["on"] is None else f" for rank {most['on']}"
-            end = f"longest wait {length}, in {what}{other}"
+            other = "" if longest["on"] is None else f" for rank {longest['on']}"
+            end = f"longest wait {duration}, in {reason}{other}"
     if reasons["waited_for"] > 0:
         end += f"; others waited {format_time(reasons['waited_for'])} in total for it"
     return f"{begin}; {end}."

@@ -1,4 +1,4 @@
-"""Text for people: times in tables, and tables that look the same in every terminal."""
+"""Formatting of times and terminal-independent printing of tables."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from rich.table import Table
 
 from geartrain.common.units import format_time
 
-_WIDEST = 1000
+_MAX_TABLE_WIDTH = 1000
 
 
-def time_text(seconds: float) -> str:
-    """A time for tables; what is less than a tenth of a nanosecond is rounding and shows as zero."""
+def format_table_time(seconds: float) -> str:
+    """Format a time for a table. Values below 0.1 ns are rounding noise and appear as zero."""
     return format_time(seconds) if seconds >= 1e-10 else "0 s"
 
 
-def print_whole(console: Console, table: Table) -> None:
-    """Print a table in its own width, so that no terminal, pipe or file cuts or folds it differently."""
+def print_full_width(console: Console, table: Table) -> None:
+    """Print a table at its natural width, so that it is never truncated or wrapped."""
     width = console.width
-    console.width = max(width, Measurement.get(console, console.options.update(max_width=_WIDEST), table).maximum)
+    console.width = max(
+        width, Measurement.get(console, console.options.update(max_width=_MAX_TABLE_WIDTH), table).maximum
+    )
     with console.capture() as capture:
         console.print(table)
     console.width = width

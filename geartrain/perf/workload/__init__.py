@@ -1,1 +1,1 @@
-"""The shape of a training step as plain data, without torch."""
+"""Descriptions of a training step as plain data, independent of PyTorch."""

@@ -1,4 +1,4 @@
-"""`Decoder`: the extents of a transformer like Llama, read off a workload."""
+"""Inference of the dimensions of a Llama-style transformer from a workload."""
 
 from __future__ import annotations
 
@@ -11,57 +11,59 @@ from geartrain.perf.workload.spec import Workload
 
 
 @dataclass(frozen=True, kw_only=True)
-class Decoder:
-    """Blocks of attention and gated linear maps without biases, between an embedding and scores of their own.
+class DecoderDims:
+    """The dimensions of a transformer with attention, gated MLPs, no biases and an untied LM head.
 
     Attributes:
-        tokens: of a sample.
-        width: of a token's vector.
-        queries, keys: outputs of these linear maps; values have as many as keys.
-        head: width of a head.
-        inner: between the gated maps.
-        depth: blocks.
-        vocabulary: words.
+        seq_len: Tokens per sample.
+        hidden_size: Size of the hidden states.
+        q_size, kv_size: Output features of the query projection, and of the key and value projections each.
+        head_dim: Size of an attention head.
+        intermediate_size: Inner size of the gated MLP.
+        num_layers: Number of transformer blocks.
+        vocab_size: Vocabulary size.
     """
 
-    tokens: int
-    width: int
-    queries: int
-    keys: int
-    head: int
-    inner: int
-    depth: int
-    vocabulary: int
+    seq_len: int
+    hidden_size: int
+    q_size: int
+    kv_size: int
+    head_dim: int
+    intermediate_size: int
+    num_layers: int
+    vocab_size: int
 
     @property
     def block_numel(self) -> int:
-        """Parameters of a block, with two norms."""
-        maps = 2 * self.queries + 2 * self.keys + 3 * self.inner
-        return (maps + 2) * self.width
+        """The number of parameters in one block, including its two norms."""
+        linear_features = 2 * self.q_size + 2 * self.kv_size + 3 * self.intermediate_size
+        return (linear_features + 2) * self.hidden_size
 
 
-def decoder(workload: Workload) -> Decoder:
-    """What a workload consists of; ConfigurationError where it is no such transformer."""
+def infer_decoder_dims(workload: Workload) -> DecoderDims:
+    """Return the workload's dimensions. Raises `ConfigurationError` unless it is Llama-style."""
     shapes = {parameter.name: parameter.shape for parameter in workload.parameters}
-    groups = [(split, [shapes[f"{name}.weight"] for name in split.columns]) for split in workload.splits]
+    groups = [(pair, [shapes[f"{name}.weight"] for name in pair.columns]) for pair in workload.tp_pairs]
     attention, gated = groups[::2], groups[1::2]
     counts = [len(columns) for _, columns in groups]
-    plain = all(part.single and not part.shared for part in workload.parts[:-1])
-    if plain and counts and counts == [3, 2] * len(gated):
-        split, (queries, keys, _) = attention[0]
-        found = Decoder(
-            tokens=workload.parts[0].shape[0],
-            width=queries[1],
-            queries=queries[0],
-            keys=keys[0],
-            head=keys[0] // split.pieces,
-            inner=gated[0][1][0][0],
-            depth=len(gated),
-            vocabulary=workload.parameters[0].shape[0],
+    is_untied_chain = all(block.has_single_output and not block.tied_parameters for block in workload.blocks[:-1])
+    if is_untied_chain and counts and counts == [3, 2] * len(gated):
+        pair, (queries, keys, _) = attention[0]
+        dims = DecoderDims(
+            seq_len=workload.blocks[0].shape[0],
+            hidden_size=queries[1],
+            q_size=queries[0],
+            kv_size=keys[0],
+            head_dim=keys[0] // pair.num_slices,
+            intermediate_size=gated[0][1][0][0],
+            num_layers=len(gated),
+            vocab_size=workload.parameters[0].shape[0],
         )
-        ends = (2 * found.vocabulary + 1) * found.width
-        if workload.num_parameters == found.depth * found.block_numel + ends and _alike(groups):
-            return found
+        non_block_numel = (2 * dims.vocab_size + 1) * dims.hidden_size
+        if workload.num_parameters == dims.num_layers * dims.block_numel + non_block_numel and _blocks_identical(
+            groups
+        ):
+            return dims
     raise ConfigurationError(
         f"{workload.name} is no transformer like Llama: blocks of attention and gated linear layers without biases, "
         f"and "
@@ -69,7 +71,7 @@ def decoder(workload: Workload) -> Decoder:
     )
 
 
-def _alike(groups: Sequence[tuple[object, list[tuple[int, ...]]]]) -> bool:
-    """Whether all blocks have the same shapes."""
+def _blocks_identical(groups: Sequence[tuple[object, list[tuple[int, ...]]]]) -> bool:
+    """Return whether all blocks have the same weight shapes."""
     blocks = zip(groups[::2], groups[1::2], strict=True)
-    return len({tuple(chain(one[1], other[1])) for one, other in blocks}) == 1
+    return len({tuple(chain(attention[1], mlp[1])) for attention, mlp in blocks}) == 1

@@ -1,7 +1,7 @@
-"""`Workload`: the shape of one training step as plain data: layers, FLOP, bytes, parameters. No torch, no data.
+"""`Workload` describes one training step as plain data: layers, FLOPs, bytes and parameters.
 
-Work and moved bytes are told per sample, beside what does not grow with the batch: on b samples a layer has
-`fixed + b * per sample` of each.
+It needs neither PyTorch nor a dataset. FLOPs and memory traffic are linear in the batch size: for b samples, a layer
+has `fixed + b * per_sample` of each.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-Line = tuple[float, float]
-"""(fixed, per sample): on b samples fixed + b * per sample."""
+BatchLine = tuple[float, float]
+"""A linear function of the batch size b, as `(fixed, per_sample)`: `fixed + b * per_sample`."""
 
-Extent = tuple[int, int]
-"""The same for one dimension of a tensor."""
+BatchExtent = tuple[int, int]
+"""The size of one tensor dimension as a function of the batch size: `(fixed, per_sample)`."""
 
-Peak = tuple[Line, ...]
-"""The highest of several lines: which moment of a step is the fullest depends on the batch."""
+PeakMemory = tuple[BatchLine, ...]
+"""Peak bytes as the maximum of several lines, since the batch size decides where the peak occurs."""
 
 UNUSED = "(unused)"
 """Name of the layer that holds trainable tensors which take no part in the step: they never get a gradient."""
 
 
 @dataclass(frozen=True)
-class Parameter:
-    """A trainable tensor: its dotted name, its shape, its place among the trainable ones of `model.parameters()`."""
+class ParameterSpec:
+    """A trainable tensor: its qualified name, shape and index among the model's trainable parameters."""
 
     name: str
     shape: tuple[int, ...]
@@ -40,13 +40,13 @@ class Parameter:
 
 
 @dataclass(frozen=True, slots=True)
-class Lookup:
-    """A table of vectors as a kernel that looks some of them up sees it.
+class EmbeddingLookup:
+    """The access pattern of a kernel that reads an embedding table.
 
     Attributes:
-        rows, width: of the table, in vectors and elements.
-        per_sample: how many vectors a sample looks up.
-        skew: exponent of Zipf's law, by which some rows are looked up more often than others; 0: all alike.
+        rows, width: Number of embeddings and embedding dimension.
+        per_sample: Number of lookups per sample.
+        skew: Zipf exponent of the row popularity; 0 means uniform.
     """
 
     rows: int
@@ -57,72 +57,72 @@ class Lookup:
 
 @dataclass(frozen=True, slots=True)
 class Kernel:
-    """One operation of a layer, at any batch.
+    """One operator of a layer, with shapes and costs as functions of the batch size.
 
     Attributes:
-        op: as in `Work.name`, e.g. "aten.addmm.default".
-        shapes: of all tensors in and out, in the order of `Work.key`.
-        dtypes: of their elements, e.g. "float32", likewise.
-        flop: floating-point operations.
-        nbytes: device-memory traffic.
-        dtype: of the arithmetic, a key of `Device.flops`.
-        count: how many equal ones follow each other.
-        lookup: what it looks up, if that is what it does.
+        op: Operator name as in `OpCost.name`, e.g. "aten.addmm.default".
+        shapes: Shapes of all inputs and outputs, in the order of `OpCost.key`.
+        dtypes: Their dtypes, e.g. "float32", in the same order.
+        flop: Floating-point operations.
+        nbytes: Device-memory traffic in bytes.
+        dtype: Compute dtype, a key of `Device.flops`.
+        count: Number of consecutive identical launches.
+        lookup: Access pattern, if the kernel is an embedding lookup.
     """
 
     op: str
-    shapes: tuple[tuple[Extent, ...], ...]
+    shapes: tuple[tuple[BatchExtent, ...], ...]
     dtypes: tuple[str, ...]
-    flop: Line
-    nbytes: Line
+    flop: BatchLine
+    nbytes: BatchLine
     dtype: str = "fp32"
     count: int = 1
-    lookup: Lookup | None = None
+    lookup: EmbeddingLookup | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
-class MemoryShape:
-    """What a step needs beyond parameters, the buffers of the strategy and the optimizer's state; bytes.
+class StepMemory:
+    """Memory of a step in bytes, excluding parameters, strategy buffers and optimizer state.
 
     Attributes:
-        buffers: of the modules, and their tensors that are not trained.
-        forward: the most that lives in forward.
-        backward_fresh: the most in backward when gradients are made anew; they are in it.
-        backward_kept: the most in backward when gradients exist before; they are not in it.
-        update: the optimizer's temporaries.
+        buffers: Module buffers and frozen parameters.
+        forward: Peak of the forward pass.
+        backward_fresh: Peak of a backward pass that allocates the gradients, including them.
+        backward_kept: Peak of a backward pass with preallocated gradients, excluding them.
+        update: Temporaries of the optimizer step.
     """
 
     buffers: int
-    forward: Peak
-    backward_fresh: Peak
-    backward_kept: Peak
+    forward: PeakMemory
+    backward_fresh: PeakMemory
+    backward_kept: PeakMemory
     update: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Layer:
-    """A leaf of the model, or what runs between two leaves, in forward order.
+    """The cost of a leaf module, or of the operators that run between two leaf modules.
 
     Attributes:
-        name: dotted name; what belongs to no leaf ends in "(functional)", what runs outside the model is "(loss)".
-        parameters: its own trainable tensors, in registration order (a tied one only at its first layer).
-        forward_flop, backward_flop: floating-point operations per sample (a multiply-add is two).
-        forward_bytes, backward_bytes: device-memory traffic per sample, in bytes.
-        forward_fixed_flop, backward_fixed_flop: operations that do not grow with the batch.
-        forward_fixed_bytes, backward_fixed_bytes: traffic that does not grow with the batch (the weights).
-        activation: bytes per sample kept for backward.
-        num_kernels, num_backward_kernels: kernels launched in forward and in backward.
-        forward_kernels, backward_kernels: those kernels in order; empty where only their sums are known.
-        recomputed_flop: operations per sample that backward repeats of forward; they are in `backward_flop`.
-        recomputed_layers: how many layers, up to this one, run forward again before its backward. Their kernels stand
-            before its own in `backward_kernels`.
-        forward_held, backward_held: the most that lives while it runs, of this layer and of those before: activations,
-            what operations work on and the batch, without parameters and gradients that are done. Empty where nobody
-            looked.
+        name: Qualified name. It ends in "(functional)" for operators outside any leaf module, and is "(loss)" for those
+            outside the model.
+        parameters: Trainable tensors in registration order. A tied tensor appears only in its first layer.
+        forward_flop, backward_flop: FLOPs per sample (a multiply-add counts as two).
+        forward_bytes, backward_bytes: Device-memory traffic per sample, in bytes.
+        forward_fixed_flop, backward_fixed_flop: FLOPs independent of the batch size.
+        forward_fixed_bytes, backward_fixed_bytes: Traffic independent of the batch size (the weights).
+        activation: Bytes per sample saved for backward.
+        num_kernels, num_backward_kernels: Number of kernel launches in forward and in backward.
+        forward_kernels, backward_kernels: Those kernels in order; empty if only totals are known.
+        recomputed_flop: Forward FLOPs per sample that backward recomputes; included in `backward_flop`.
+        recomputed_layers: Number of layers, ending with this one, that are recomputed before its backward. Their
+            kernels come first in `backward_kernels`.
+        forward_held, backward_held: Peak memory of this and earlier layers while this layer runs: activations,
+            temporaries and the batch, but not parameters or finished gradients. Empty if not traced.
     """
 
     name: str
-    parameters: tuple[Parameter, ...] = ()
+    parameters: tuple[ParameterSpec, ...] = ()
     forward_flop: float = 0.0
     backward_flop: float = 0.0
     forward_bytes: float = 0.0
@@ -138,103 +138,108 @@ class Layer:
     backward_kernels: tuple[Kernel, ...] = ()
     recomputed_flop: float = 0.0
     recomputed_layers: int = 0
-    forward_held: Peak = ()
-    backward_held: Peak = ()
+    forward_held: PeakMemory = ()
+    backward_held: PeakMemory = ()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
-    """A block of the model, or several: what sharding gathers at a time, and what pipelines cut between.
+class Block:
+    """One or more consecutive modules: the unit of parameter sharding and pipeline partitioning.
 
     Attributes:
-        modules: names of the submodules that it consists of, in order; a layer belongs to the part of its module.
-        shape: of what it hands on, without the samples; of the last part what the model returns.
-        dtype: type of its elements, as torch calls it.
-        element_size: bytes of one of them.
-        single: what its last module returns is all that later parts need of it and of those before; otherwise `shape`
-            counts the elements of all that they need.
-        shared: names of parameters that other parts use, too, as scores do with an embedding.
+        modules: Submodule names, in order. A layer belongs to the block that contains its module.
+        shape: Output shape without the batch dimension. For the last block, that of the model's output.
+        dtype: PyTorch name of the output dtype.
+        element_size: Bytes per output element.
+        has_single_output: Whether the last module's return value is all that later blocks need from this and earlier
+            blocks. Otherwise `shape` counts the elements of everything they need.
+        tied_parameters: Names of parameters that other blocks also use, such as an embedding tied to the LM head.
     """
 
     modules: tuple[str, ...]
     shape: tuple[int, ...]
     dtype: str = "float32"
     element_size: int = 4
-    single: bool = True
-    shared: tuple[str, ...] = ()
+    has_single_output: bool = True
+    tied_parameters: tuple[str, ...] = ()
 
     @property
     def numel(self) -> int:
-        """Elements that it hands on per sample."""
+        """The number of output elements per sample."""
         count = 1
         for extent in self.shape:
             count *= extent
         return count
 
-    def holds(self, name: str) -> bool:
-        """Whether a layer or a parameter of this dotted name is in one of its modules."""
+    def contains(self, name: str) -> bool:
+        """Return whether the layer or parameter with this qualified name belongs to the block."""
         return any(name == module or name.startswith(f"{module}.") for module in self.modules)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Split:
-    """Linear maps that tensor parallelism splits together; see `geartrain.perf.capture.tp_analysis`.
+class TPPair:
+    """Column- and row-parallel linear layers that tensor parallelism shards together.
+
+    See `geartrain.perf.capture.tp_analysis`.
 
     Attributes:
-        columns: modules of which each worker has some outputs.
-        rows: modules of which each worker takes those as inputs.
-        pieces: heads, or features, that are shared out: the number of workers divides it.
+        columns: Modules sharded along their output features.
+        rows: Modules that consume those outputs, sharded along their input features.
+        num_slices: Number of heads or features to shard. The TP degree must divide it.
     """
 
     columns: tuple[str, ...]
     rows: tuple[str, ...]
-    pieces: int
+    num_slices: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class SequenceBlock:
-    """A block that treats each position of a sequence apart, but for its splits; see `geartrain.perf.capture.sp_analysis`.
+    """A block that is position-wise outside its TP pairs, so sequence parallelism can shard it.
+
+    See `geartrain.perf.capture.sp_analysis`.
 
     Attributes:
-        module: its name.
-        positions, width: of what it takes and hands on: (samples, positions, width).
-        after: the block of this kind that made what it takes; "" if another part did.
-        whole: whether other parts take what it hands on, too.
-        parameters: names of those that it uses position by position, such as the weights of norms.
+        module: Module name.
+        seq_len, hidden_size: Its input and output have shape `(batch, seq_len, hidden_size)`.
+        producer: Sequence-parallel block that produces its input, or "" if another module does.
+        needs_full_output: Whether modules that are not sequence-parallel also read its output.
+        parameters: Names of the parameters applied position-wise, such as norm weights.
     """
 
     module: str
-    positions: int
-    width: int
-    after: str = ""
-    whole: bool = False
+    seq_len: int
+    hidden_size: int
+    producer: str = ""
+    needs_full_output: bool = False
     parameters: tuple[str, ...] = ()
 
-    def holds(self, name: str) -> bool:
-        """Whether a layer or a parameter of this dotted name is in it."""
+    def contains(self, name: str) -> bool:
+        """Return whether the layer or parameter with this qualified name belongs to the block."""
         return name == self.module or name.startswith(f"{self.module}.")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    """One training step of a model.
+    """The costs and structure of one training step of a model.
 
     Attributes:
-        name: what it is called.
-        source: where the model definition comes from.
-        layers: in forward order.
-        dtype: of parameters and gradients, e.g. "fp32".
-        element_size: bytes per parameter on the wire and in memory.
-        optimizer_state: optimizer bytes per parameter byte (SGD 0, momentum 1, Adam 2).
-        update_flop: operations per parameter in the update (SGD 1, momentum 3).
-        update_traffic: bytes that the update moves per parameter byte (SGD 3, momentum 8: v *= m; v += g; p += v).
-        update_kernels: kernels that the update launches when it takes all parameters at a time.
-        update_operations: those kernels in order; empty where only their sums are known.
-        parts: the blocks of the model in the order in which they run; empty where it has none.
-        splits: linear maps that tensor parallelism can split, in the order in which they run.
-        sequence: blocks that sequence parallelism can share out, likewise.
-        gradient_dtype: of gradients, where it is another than `dtype`, which is then that of the arithmetic.
-        memory: what a step needs beside parameters and state, measured on shapes; None where nobody looked.
+        name: Workload name.
+        source: Source of the model definition.
+        layers: Layers in forward order.
+        dtype: Dtype of parameters and gradients, e.g. "fp32".
+        element_size: Bytes per parameter, in memory and in communication.
+        optimizer_state: Optimizer state bytes per parameter byte (SGD 0, momentum 1, Adam 2).
+        update_flop: FLOPs per parameter in the optimizer step (SGD 1, momentum 3).
+        update_traffic: Memory traffic of the optimizer step per parameter byte (SGD 3; momentum 8, for v *= m; v += g;
+            p += v).
+        update_kernels: Kernel launches of an optimizer step over all parameters at once.
+        update_operations: Those kernels in order; empty if only totals are known.
+        blocks: Blocks in execution order, if the model has any.
+        tp_pairs: Linear layers that tensor parallelism can shard, in execution order.
+        sequence_blocks: Blocks that sequence parallelism can shard, in execution order.
+        gradient_dtype: Gradient dtype if it differs from `dtype`, which is then the compute dtype.
+        memory: Memory beyond parameters and optimizer state, traced on meta tensors; None if not traced.
     """
 
     name: str
@@ -247,22 +252,22 @@ class Workload:
     update_traffic: float = 8.0
     update_kernels: int = 3
     update_operations: tuple[Kernel, ...] = ()
-    parts: tuple[Part, ...] = ()
-    splits: tuple[Split, ...] = ()
-    sequence: tuple[SequenceBlock, ...] = ()
+    blocks: tuple[Block, ...] = ()
+    tp_pairs: tuple[TPPair, ...] = ()
+    sequence_blocks: tuple[SequenceBlock, ...] = ()
     gradient_dtype: str | None = None
-    memory: MemoryShape | None = None
+    memory: StepMemory | None = None
 
     def __hash__(self) -> int:
-        # Equal workloads have it in common, and a tuple of a thousand layers takes too long to hash at every look-up.
+        # Hashing a thousand layers on every lookup is too slow. Equal workloads agree in these fields.
         return hash((self.name, self.dtype, len(self.layers)))
 
     def __getstate__(self) -> dict[str, Any]:
-        # What was computed on demand is computed again.
+        # Cached values are not pickled.
         return {name: self.__dict__[name] for name in self.__dataclass_fields__}
 
     @cached_property
-    def parameters(self) -> tuple[Parameter, ...]:
+    def parameters(self) -> tuple[ParameterSpec, ...]:
         """All trainable tensors in the order of `model.parameters()`, which need not be the order of use."""
         return tuple(sorted((p for layer in self.layers for p in layer.parameters), key=lambda p: p.index))
 
@@ -272,7 +277,7 @@ class Workload:
 
     @cached_property
     def model_flop(self) -> float:
-        """Operations per sample of forward and backward, without those that are repeated: what MFU counts."""
+        """Forward and backward FLOPs per sample without recomputation, as counted by MFU."""
         return sum(layer.forward_flop + layer.backward_flop - layer.recomputed_flop for layer in self.layers)
 
     @property

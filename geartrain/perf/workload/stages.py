@@ -1,4 +1,4 @@
-"""A workload as a chain of pieces: which layers and parameters each has, and what it hands on."""
+"""Partitioning of a workload into pipeline chunks, with their layers, parameters and outputs."""
 
 from __future__ import annotations
 
@@ -7,124 +7,126 @@ from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from itertools import islice
 
-from geartrain.perf.workload.spec import UNUSED, Parameter, Part, Workload
+from geartrain.perf.workload.spec import UNUSED, Block, ParameterSpec, Workload
 
 
 @dataclass(frozen=True)
-class Piece:
-    """A stretch of a model.
+class WorkloadChunk:
+    """A model chunk: consecutive blocks that run on one pipeline stage.
 
     Attributes:
-        layers: their places in the workload.
-        parameters: trained ones that get a gradient, with those that other pieces have, too.
-        handed_on: bytes per sample that go to the next piece.
+        layers: Indices of its layers in the workload.
+        parameters: Parameters that receive a gradient, including those tied to other chunks.
+        output_bytes: Activation bytes per sample sent to the next chunk.
     """
 
     layers: tuple[int, ...]
-    parameters: tuple[Parameter, ...]
-    handed_on: int
+    parameters: tuple[ParameterSpec, ...]
+    output_bytes: int
 
     @cached_property
     def numel(self) -> int:
-        """Elements of its parameters."""
-        return sum(one.numel for one in self.parameters)
+        """The number of parameter elements in the chunk."""
+        return sum(param.numel for param in self.parameters)
 
 
-def layers_of_parts(workload: Workload) -> list[list[int]]:
-    """Places of the layers of each part; what belongs to none, as the loss, goes with the part before it."""
-    known: list[list[int]] = workload.__dict__.setdefault("layers of parts", [])
-    if not known:
-        known += [[] for _ in workload.parts]
-        here = 0
-        for place, layer in enumerate(workload.layers):
+def layers_by_block(workload: Workload) -> list[list[int]]:
+    """Return the layer indices of each block. Other layers, such as the loss, join the previous block."""
+    cache: list[list[int]] = workload.__dict__.setdefault("layers of parts", [])
+    if not cache:
+        cache += [[] for _ in workload.blocks]
+        current = 0
+        for layer_index, layer in enumerate(workload.layers):
             if layer.name != UNUSED:
-                here = next((at for at, part in enumerate(workload.parts) if part.holds(layer.name)), here)
-                known[here].append(place)
-    return known
+                current = next(
+                    (index for index, block in enumerate(workload.blocks) if block.contains(layer.name)), current
+                )
+                cache[current].append(layer_index)
+    return cache
 
 
-def pieces(workload: Workload, sizes: Sequence[int]) -> list[Piece]:
-    """The pieces of so many parts each."""
-    layers, found, begin = layers_of_parts(workload), list[Piece](), 0
-    used = {one.name: one for layer in workload.layers if layer.name != UNUSED for one in layer.parameters}
+def split_into_chunks(workload: Workload, sizes: Sequence[int]) -> list[WorkloadChunk]:
+    """Split a workload into chunks, where chunk i has `sizes[i]` blocks."""
+    layers, chunks, begin = layers_by_block(workload), list[WorkloadChunk](), 0
+    used = {param.name: param for layer in workload.layers if layer.name != UNUSED for param in layer.parameters}
     for size in sizes:
-        parts = workload.parts[begin : begin + size]
-        places = tuple(place for part in layers[begin : begin + size] for place in part)
-        names = [one.name for place in places for one in workload.layers[place].parameters]
-        names += [name for part in parts for name in part.shared if name in used]
+        blocks = workload.blocks[begin : begin + size]
+        layer_indices = tuple(layer_index for block in layers[begin : begin + size] for layer_index in block)
+        names = [param.name for layer_index in layer_indices for param in workload.layers[layer_index].parameters]
+        names += [name for block in blocks for name in block.tied_parameters if name in used]
         parameters, begin = tuple(used[name] for name in dict.fromkeys(names)), begin + size
-        found.append(Piece(places, parameters, parts[-1].numel * parts[-1].element_size))
-    return found
+        chunks.append(WorkloadChunk(layer_indices, parameters, blocks[-1].numel * blocks[-1].element_size))
+    return chunks
 
 
-def parameters_of(some: Iterable[Piece]) -> tuple[Parameter, ...]:
-    """Those of several pieces, each once."""
-    return tuple({one.name: one for piece in some for one in piece.parameters}.values())
+def unique_parameters(chunks: Iterable[WorkloadChunk]) -> tuple[ParameterSpec, ...]:
+    """Return the parameters of several chunks without duplicates."""
+    return tuple({param.name: param for chunk in chunks for param in chunk.parameters}.values())
 
 
-def tied_between(
-    parts: Sequence[Part], sizes: Sequence[int], stages: int, trained: Container[str]
+def tied_parameters_by_stages(
+    blocks: Sequence[Block], sizes: Sequence[int], stages: int, trained: Container[str]
 ) -> dict[tuple[int, ...], list[str]]:
-    """Names of the parameters that several stages have a copy of, by these stages.
+    """Return the names of parameters tied across pipeline stages, keyed by those stages.
 
     Args:
-        parts: of the model.
-        sizes: how many of them each piece has; piece p is on stage p mod `stages`.
-        trained: names of all that get a gradient; others need no care.
+        blocks: Blocks of the model.
+        sizes: Number of blocks per chunk. Chunk p runs on stage `p % stages`.
+        trained: Names of the parameters that receive a gradient. Others are ignored.
     """
-    homes, begin = dict[str, set[int]](), 0
-    for at, size in enumerate(sizes):
-        for part in parts[begin : begin + size]:
-            for name in filter(trained.__contains__, part.shared):
-                homes.setdefault(name, set()).add(at % stages)
+    stages_by_name, begin = dict[str, set[int]](), 0
+    for index, size in enumerate(sizes):
+        for block in blocks[begin : begin + size]:
+            for name in filter(trained.__contains__, block.tied_parameters):
+                stages_by_name.setdefault(name, set()).add(index % stages)
         begin += size
-    found = dict[tuple[int, ...], list[str]]()
-    for name, where in homes.items():
-        if len(where) > 1:
-            found.setdefault(tuple(sorted(where)), []).append(name)
-    return found
+    names_by_stages = dict[tuple[int, ...], list[str]]()
+    for name, owners in stages_by_name.items():
+        if len(owners) > 1:
+            names_by_stages.setdefault(tuple(sorted(owners)), []).append(name)
+    return names_by_stages
 
 
-def linked(parts: Sequence[Part]) -> tuple[Part, ...]:
-    """The same where each needs no more than what the one before returned; others are one with the next."""
-    found = list[Part]()
-    for part in parts:
-        if found and not found[-1].single:
-            part = _together(found.pop(), part)
-        found.append(part)
-    return tuple(found)
+def merge_multi_output_blocks(blocks: Sequence[Block]) -> tuple[Block, ...]:
+    """Merge adjacent blocks until each needs only the previous block's return value."""
+    merged = list[Block]()
+    for block in blocks:
+        if merged and not merged[-1].has_single_output:
+            block = _merge_blocks(merged.pop(), block)
+        merged.append(block)
+    return tuple(merged)
 
 
-def apart(parts: Sequence[Part]) -> tuple[Part, ...]:
-    """The same where no two of them share a parameter: those that do, and all between them, are one."""
-    parts = linked(parts)
-    last = {name: at for at, part in enumerate(parts) for name in part.shared}
-    found, end = list[Part](), -1
-    for at, part in enumerate(parts):
-        found.append(part if at > end else _together(found.pop(), part))
-        end = max([end, at, *(last[name] for name in part.shared)])
-    return tuple(replace(part, shared=()) for part in found)
+def merge_tied_blocks(blocks: Sequence[Block]) -> tuple[Block, ...]:
+    """Form a chain without tied parameters by merging tied blocks and all blocks between them."""
+    blocks = merge_multi_output_blocks(blocks)
+    last = {name: index for index, block in enumerate(blocks) for name in block.tied_parameters}
+    merged, end = list[Block](), -1
+    for index, block in enumerate(blocks):
+        merged.append(block if index > end else _merge_blocks(merged.pop(), block))
+        end = max([end, index, *(last[name] for name in block.tied_parameters)])
+    return tuple(replace(block, tied_parameters=()) for block in merged)
 
 
-def grouped(parts: Sequence[Part], sizes: Sequence[int]) -> list[Part]:
-    """So many parts each as one, which hands on what the last of them does."""
-    rest = iter(parts)
-    return [reduce(_together, islice(rest, size)) for size in sizes]
+def group_blocks(blocks: Sequence[Block], sizes: Sequence[int]) -> list[Block]:
+    """Merge runs of `sizes[i]` consecutive blocks. Each result has the output of its last block."""
+    rest = iter(blocks)
+    return [reduce(_merge_blocks, islice(rest, size)) for size in sizes]
 
 
-def _together(one: Part, next_one: Part) -> Part:
-    shared = tuple(dict.fromkeys((*one.shared, *next_one.shared)))
-    return replace(next_one, modules=(*one.modules, *next_one.modules), shared=shared)
+def _merge_blocks(first: Block, second: Block) -> Block:
+    shared = tuple(dict.fromkeys((*first.tied_parameters, *second.tied_parameters)))
+    return replace(second, modules=(*first.modules, *second.modules), tied_parameters=shared)
 
 
-def chain(workload: Workload, *, ties: bool = False) -> Workload:
-    """The workload in parts that devices of their own can compute; the same object for the same one.
+def as_block_chain(workload: Workload, *, allow_tied: bool = False) -> Workload:
+    """Return the workload with blocks merged so that each can run on its own device. Cached.
 
     Args:
-        ties: parts may share parameters, of which each device then has a copy.
+        allow_tied: Whether blocks may share parameters, with one copy per device.
     """
-    known: dict[bool, Workload] = workload.__dict__.setdefault("chain", {})
-    if ties not in known:
-        parts = (linked if ties else apart)(workload.parts)
-        known[ties] = workload if parts == workload.parts else replace(workload, parts=parts)
-    return known[ties]
+    cache: dict[bool, Workload] = workload.__dict__.setdefault("chain", {})
+    if allow_tied not in cache:
+        blocks = (merge_multi_output_blocks if allow_tied else merge_tied_blocks)(workload.blocks)
+        cache[allow_tied] = workload if blocks == workload.blocks else replace(workload, blocks=blocks)
+    return cache[allow_tied]

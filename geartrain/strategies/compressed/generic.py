@@ -1,4 +1,4 @@
-"""Compressed: gradients through a codec and an exchange of one's choice, bucket by bucket, beside backward."""
+"""Gradient compression with a configurable codec and exchange, overlapped with backward."""
 
 from __future__ import annotations
 
@@ -7,31 +7,39 @@ from typing import Annotated
 
 from geartrain.common.errors import IncompatibleParts
 from geartrain.distributed.compression.base import Codec
-from geartrain.distributed.compression.qsgd import QSGD
+from geartrain.distributed.compression.qsgd import QSGDCodec
 from geartrain.distributed.compression.random_k import RandomK
-from geartrain.distributed.compression.top_k import TopK
-from geartrain.distributed.exchange.recipe import CODECS, EXCHANGES, CodecName, ExchangeName, Feedback, Parts, Recipe
+from geartrain.distributed.compression.top_k import TopKCodec
+from geartrain.distributed.exchange.compressed_strategy import (
+    CODECS,
+    EXCHANGES,
+    CodecName,
+    CompressedStrategy,
+    CompressionConfig,
+    ExchangeName,
+    Feedback,
+)
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.authoring import Equivalence, Needs, Range, Share, Size
+from geartrain.training.authoring import Equivalence, Proportion, Range, Requirements, Size
 
 
 @dataclass(frozen=True, kw_only=True)
-class Compressed(Recipe):
-    """Gradients through any codec and exchange that fit.
+class Compressed(CompressedStrategy):
+    """Compresses gradients with any compatible pair of codec and exchange.
 
         u_i  = weight_i * g_i (+ e_i)        e_i: what earlier steps left out, with error feedback
         g   <- exchange over the workers of codec(u_i)
         w   <- w - lr * g                    on every worker, with the task's optimizer
 
-    Differs from the paper: buckets of one byte are WFBP, and one bucket without overlap is BSP with all-reduce; its
-    tensor partition with priorities is not here, and its merge rule is `mg_wfbp`.
+    Differs from the paper: its WFBP corresponds to one-byte buckets, and its BSP with all-reduce to a single bucket
+    without overlap. Tensor partitioning with priorities is not implemented. Its merge rule is available as `mg_wfbp`.
 
     Args:
-        codec: "none"; "fp16", "bf16": rounded; "top_k": the largest values and their places; "random_k": values at
-            random places, the same on all workers; "qsgd": random rounding to levels of a norm; "terngrad": random
-            rounding to -s, 0 or s; "terngrad_shared": the same, with one s for all workers; "sign": signs only, as
-            votes; "scaled_sign": signs and a mean size.
+        codec: "none"; "fp16", "bf16": rounded; "top_k": the largest values and their indices; "random_k": values at
+            random indices, the same on all workers; "qsgd": stochastic rounding to levels of a norm; "terngrad":
+            stochastic rounding to -s, 0 or s; "terngrad_shared": the same, with one s for all workers; "sign": signs
+            only, as votes; "scaled_sign": signs and a mean magnitude.
         density: share of the elements that "top_k" and "random_k" send, in (0, 1]; none: 0.01 for these codecs.
         levels: number of levels of "qsgd", 1 to 127; none: 7, which makes 4 bits.
         exchange: "all_reduce": the backend's sum; "gather_sum": every worker gets the data of all others and sums it;
@@ -41,10 +49,10 @@ class Compressed(Recipe):
         bucket_size: largest size of a bucket of gradients; none: one bucket; 1B: one bucket per tensor (WFBP).
         overlap: send a bucket during backward.
 
-    Costs, per worker and step, for a payload of P bytes on W workers, per bucket: all_reduce 2 P (W - 1)/W bytes by a
-    ring; gather_sum P (W - 1); gtopk_tree P at most log2 W + 1 times. What is counted is what is sent: bits are packed,
-    pairs have their places with them, and sums are as wide as they must be. Feedback keeps one copy of the gradients,
-    momentum correction two. Encoding takes the device's time, in the middle of backward.
+    Costs, per worker, step and bucket, for a payload of P bytes on W workers: all_reduce sends 2 P (W - 1)/W bytes with
+    a ring; gather_sum sends P (W - 1); gtopk_tree sends P at most log2 W + 1 times. P is the size actually sent: bits
+    are packed, sparse values include their indices, and sums use a dtype wide enough to hold them. Error feedback
+    stores one copy of the gradients, momentum correction two. Encoding uses device time during backward.
 
     Use it to compare codecs and exchanges, or if the network limits the step time. Do not use it if encoding takes
     longer than it saves: with many small tensors or a fast network. The traffic of gathering grows with W, that of
@@ -58,10 +66,10 @@ class Compressed(Recipe):
     name = "compressed"
     paper = papers.COMM_SURVEY
     effect = "lossy"
-    needs = Needs(lanes=True, attachable=True)
+    requirements = Requirements(background_tasks=True, attachable=True)
 
     codec: CodecName = "fp16"
-    density: Share | None = None
+    density: Proportion | None = None
     levels: Annotated[int, Range(1, 127)] | None = None
     exchange: ExchangeName = "all_reduce"
     error_feedback: bool = False
@@ -71,15 +79,15 @@ class Compressed(Recipe):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._refuse_ignored()
-        self.parts.check(self)
+        self._reject_unused_options()
+        self.compression.check(self)
 
-    def _refuse_ignored(self) -> None:
-        for key, fitting in (("density", ("top_k", "random_k")), ("levels", ("qsgd",))):
+    def _reject_unused_options(self) -> None:
+        for key, supported_codecs in (("density", ("top_k", "random_k")), ("levels", ("qsgd",))):
             value = getattr(self, key)
-            if value is not None and self.codec not in fitting:
+            if value is not None and self.codec not in supported_codecs:
                 raise IncompatibleParts(
-                    f"{key}={value} means nothing to codec={self.codec}.\n  fits:   codec={' or '.join(fitting)}"
+                    f"{key}={value} means nothing to codec={self.codec}.\n  fits:   codec={' or '.join(supported_codecs)}"
                 )
         if self.error_feedback and self.momentum_correction:
             raise IncompatibleParts(
@@ -88,24 +96,24 @@ class Compressed(Recipe):
             )
 
     @property
-    def parts(self) -> Parts:
-        """The parts that the settings name."""
+    def compression(self) -> CompressionConfig:
+        """The codec, exchange and feedback selected by the options."""
         feedback: Feedback = "error_feedback" if self.error_feedback else "none"
-        return Parts(
-            codec=self._codec(),
+        return CompressionConfig(
+            codec=self._build_codec(),
             exchange=EXCHANGES[self.exchange],
             feedback="momentum_correction" if self.momentum_correction else feedback,
             bucket_size=self.bucket_size,
             overlap=self.overlap,
         )
 
-    def _codec(self) -> Codec:
+    def _build_codec(self) -> Codec:
         codec = CODECS[self.codec]
         if isinstance(codec, RandomK):
             codec = replace(codec, unbiased=not self.error_feedback)
-        if isinstance(codec, RandomK | TopK) and self.density is not None:
+        if isinstance(codec, RandomK | TopKCodec) and self.density is not None:
             return replace(codec, density=self.density)
-        if isinstance(codec, QSGD) and self.levels is not None:
+        if isinstance(codec, QSGDCodec) and self.levels is not None:
             return replace(codec, levels=self.levels)
         return codec
 

@@ -1,32 +1,32 @@
-"""gTop-k: of all workers' largest numbers only the k largest of their sum are applied, the same on all workers."""
+"""gTop-k: merges the workers' top-k gradients and applies only the k largest values of the sum."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from geartrain.distributed.compression import top_k
+from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig, Feedback
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
-from geartrain.distributed.exchange.recipe import Feedback, Parts, Recipe
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.authoring import Equivalence, Needs, Share, Size
+from geartrain.training.authoring import Equivalence, Proportion, Requirements, Size
 
 
 @dataclass(frozen=True, kw_only=True)
-class GTopK(Recipe):
-    """Sparse gradients whose traffic does not grow with the workers but by their logarithm.
+class GTopK(CompressedStrategy):
+    """Sparsifies gradients so that traffic grows only logarithmically with the number of workers.
 
-        u_i  = weight_i * g_i + e_i,   S_i = places of the k largest |u_i|,   e_i <- u_i with S_i zeroed
-        tree: in round d = 1, 2, 4, ... pairs of workers merge their k (value, place) pairs: values at common places are
-              added, and the k largest of the union go on; worker 0 broadcasts its k pairs, places S
+        u_i  = weight_i * g_i + e_i,   S_i = indices of the k largest |u_i|,   e_i <- u_i with S_i zeroed
+        tree: in round d = 1, 2, 4, ... pairs of workers merge their k (value, index) pairs: values at common indices
+              are added, and the k largest of the union are kept; worker 0 broadcasts its k pairs, with indices S
         g   <- those values
         e_i <- e_i + u_i on S_i without S
 
-    so that sum_i e_i + g = sum_i u_i, but for numbers cut inside the tree whose place survives through another branch:
-    they are in S, so nobody takes them back.
+    Thus sum_i e_i + g = sum_i u_i, except for values that are dropped inside the tree while their index survives
+    through another branch. Their index is in S, so no worker restores them.
 
-    Differs from the paper: any number of workers; places travel as whole numbers, not as floats; k is counted per
-    bucket.
+    Differs from the paper: any number of workers is supported; indices are sent as integers instead of floats; k is
+    counted per bucket.
 
     Args:
         density: share of the elements that is sent and applied, in (0, 1]; 0.001 in the authors' code, 0.01 here.
@@ -39,7 +39,8 @@ class GTopK(Recipe):
 
         T = 2 ceil(log2 W) (alpha + P/B) + ceil(log2 W) merges
 
-    exact for a power of two on links alike; otherwise rounds overlap, and it is above what a step takes.
+    The formula is exact if W is a power of two and all links are identical. Otherwise rounds overlap, and it
+    overestimates the time.
 
     Use it instead of `top_k` with many workers. Each step applies k values instead of up to W k, so a step makes less
     progress.
@@ -52,18 +53,18 @@ class GTopK(Recipe):
     name = "gtop_k"
     paper = papers.GTOP_K
     effect = "lossy"
-    needs = Needs(lanes=True, attachable=True)
+    requirements = Requirements(background_tasks=True, attachable=True)
 
-    density: Share = 0.01
+    density: Proportion = 0.01
     feedback: Feedback = "error_feedback"
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 
     @property
-    def parts(self) -> Parts:
-        """What it is made of."""
-        return Parts(
-            codec=top_k.TopK(density=self.density),
+    def compression(self) -> CompressionConfig:
+        """The top-k codec, combined with the gTop-k tree exchange."""
+        return CompressionConfig(
+            codec=top_k.TopKCodec(density=self.density),
             exchange=GTopKTree(),
             feedback=self.feedback,
             bucket_size=self.bucket_size,

@@ -1,4 +1,4 @@
-"""QSGD: every number is rounded at random to one of s levels of its block's norm."""
+"""QSGD: stochastically rounds each gradient value to one of s levels of its block's norm."""
 
 from __future__ import annotations
 
@@ -6,32 +6,32 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from geartrain.distributed.compression import qsgd
+from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.distributed.exchange.recipe import Parts, Recipe
 from geartrain.strategies import papers
-from geartrain.training.authoring import Count, Needs, Range, Size
+from geartrain.training.authoring import Count, Range, Requirements, Size
 
 
 @dataclass(frozen=True, kw_only=True)
-class QSGD(Recipe):
-    """Gradients in a few bits per number.
+class QSGD(CompressedStrategy):
+    """Quantizes gradients to a few bits per value.
 
         Q(x_i) = ||x|| sgn(x_i) xi_i / s,   r_i = s |x_i| / ||x||
         xi_i   = floor(r_i) + 1 with probability r_i - floor(r_i), else floor(r_i)
         g     <- sum_i Q(weight_i * g_i),   one all-gather
 
-    The mean over draws is the gradient; in a block of d the variance is at most min(d/s^2, sqrt(d)/s) ||x||^2.
+    The quantizer is unbiased. For a block of d values its variance is at most min(d/s^2, sqrt(d)/s) ||x||^2.
 
-    Differs from the paper: levels are packed in as many bits each, without entropy coding.
+    Differs from the paper: levels are packed with a fixed bit width, without entropy coding.
 
     Args:
         levels: number of levels s, 1 to 127; a value takes 1 + ceil(log2(s + 1)) bits. The default of 7 makes 4 bits.
-        block: number of values that share one norm.
+        block_size: number of values that share one norm.
         bucket_size: largest size of a bucket of gradients; none: one bucket.
         overlap: send a bucket during backward.
 
-    Costs, per worker and step, for n numbers: (W - 1) (n (1 + ceil(log2(s + 1)))/8 + n/block * element) bytes in W - 1
-    messages per bucket, and decoding W payloads. Nothing is kept.
+    Costs, per worker and step, for n values: (W - 1) (n (1 + ceil(log2(s + 1)))/8 + n/block_size * element) bytes in W
+    - 1 messages per bucket, and decoding W payloads. No state is stored between steps.
 
     Use it with few workers on a slow network, if gradients must be unbiased. 4 bits are an eighth of fp32, but
     gathering sends W/2 times as much as a ring all-reduce of the same data.
@@ -44,7 +44,7 @@ class QSGD(Recipe):
     name = "qsgd"
     paper = papers.QSGD
     effect = "lossy"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
 
     levels: Annotated[int, Range(1, 127)] = 7
     block_size: Count = 512
@@ -52,7 +52,7 @@ class QSGD(Recipe):
     overlap: bool = True
 
     @property
-    def parts(self) -> Parts:
-        """What it is made of."""
-        codec = qsgd.QSGD(levels=self.levels, block_size=self.block_size)
-        return Parts(codec=codec, exchange=GatherSum(), bucket_size=self.bucket_size, overlap=self.overlap)
+    def compression(self) -> CompressionConfig:
+        """The QSGD codec, combined with an all-gather exchange."""
+        codec = qsgd.QSGDCodec(levels=self.levels, block_size=self.block_size)
+        return CompressionConfig(codec=codec, exchange=GatherSum(), bucket_size=self.bucket_size, overlap=self.overlap)

@@ -1,4 +1,4 @@
-"""SASG: a worker sends its gradient only when it has changed, and of it the largest numbers only."""
+"""SASG: top-k sparsification that skips uploads while a worker's gradient has barely changed."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
-from geartrain.distributed.compression.base import Codec, Payload, Streams, packed, unpacked
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.compression.base import Codec, CodecGenerators, Payload, pack_bytes, unpack_bytes
 from geartrain.distributed.compression.dense import Dense
 from geartrain.distributed.compression.error_feedback import ErrorFeedback
-from geartrain.distributed.compression.top_k import TopK
-from geartrain.distributed.exchange.pipeline import flats_of, load_state, shared_stream
-from geartrain.perf.capture.accounting import repeats
+from geartrain.distributed.compression.top_k import TopKCodec
+from geartrain.distributed.exchange.compressed_reduce import bucket_specs, load_codec_state, shared_generator
+from geartrain.perf.capture.accounting import repeated_region
 from geartrain.strategies import papers
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
-    Attachment,
     BucketExchange,
     Context,
     Count,
     Equivalence,
-    GradientAttachment,
-    Loop,
-    Needs,
-    Share,
+    GradientSyncHooks,
+    Proportion,
+    Requirements,
+    StepHooks,
     Strategy,
-    exchanged,
+    TrainingLoop,
+    bucketed_hooks,
 )
-from geartrain.training.checkpoint.resharding import handed_on
-from geartrain.training.core.buckets import bucket_layouts, trainable
+from geartrain.training.checkpoint.resharding import reshard_exchange_state
+from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,119 +83,125 @@ class SASG(Strategy):
     name = "sasg"
     paper = papers.SASG
     effect = "lossy"
-    needs = Needs(data_dependent=True, attachable=True, closure=True)
+    requirements = Requirements(data_dependent=True, attachable=True, closure=True)
     on_resize = "own"
 
-    density: Share = 0.01
+    density: Proportion = 0.01
     delay: Count = 10
     slack: float = 0.1
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if ctx.num_workers == 1:
-            return exchanged(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
-        return _SASG(self, ctx, loop)
+            return bucketed_hooks(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
+        return _SASGHooks(self, ctx, loop)
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        """What was not sent is handed on; then all upload, as after a start."""
-        return handed_on(states, rank, num_workers)
+        """Redistribute the residuals. All workers then upload, as in the first step."""
+        return reshard_exchange_state(states, rank, num_workers)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        every = top_k.TopK(density=0.3, bucket_size=None, overlap=False)
+        plain_top_k = top_k.TopK(density=0.3, bucket_size=None, overlap=False)
         return (
-            Equivalence(SASG(density=0.3, delay=1), "equals", every),
+            Equivalence(SASG(density=0.3, delay=1), "equals", plain_top_k),
             Equivalence(SASG(density=1.0, delay=1), "equals", Synchronous()),
         )
 
 
-class _SASG(GradientAttachment):
-    """When backward has ended, the buckets hold the worker's own gradients; the step makes them global."""
+class _SASGHooks(GradientSyncHooks):
+    """Step hooks that keep gradients local during backward and exchange them in the optimizer step."""
 
     owns_step = True
 
-    def __init__(self, strategy: SASG, ctx: Context, loop: Loop) -> None:
-        self._layouts = bucket_layouts(trainable(loop.model), None)
+    def __init__(self, strategy: SASG, ctx: Context, loop: TrainingLoop) -> None:
+        self._layouts = bucket_layouts(trainable_parameters(loop.model), None)
         super().__init__(loop, self._layouts, BucketExchange(), ctx.workers, overlap=False)
         self._strategy, self._ctx, self._loop = strategy, ctx, loop
-        dense, self._shapes = strategy.density == 1, flats_of(self._layouts)
-        self._codec: Codec = Dense() if dense else ErrorFeedback(inner=TopK(density=strategy.density))
-        self._streams = Streams(ctx.rng("codec"), shared_stream(ctx))
-        self._left = [self._codec.init(shape) for shape in self._shapes]
-        self._like = [self._encoded(index, torch.zeros_like(flat)) for index, flat in enumerate(self._buckets.flats)]
-        self._messages = [[packed(like).clone() for like in self._like] for _ in range(ctx.num_workers)]
-        self._before = [parameter.detach().clone() for parameter in self._parameters]  # at the last upload
+        dense, self._shapes = strategy.density == 1, bucket_specs(self._layouts)
+        self._codec: Codec = Dense() if dense else ErrorFeedback(inner=TopKCodec(density=strategy.density))
+        self._streams = CodecGenerators(ctx.rng("codec"), shared_generator(ctx))
+        self._residuals = [self._codec.init_state(shape) for shape in self._shapes]
+        self._payload_templates = [
+            self._encode(index, torch.zeros_like(flat)) for index, flat in enumerate(self._buckets.flat_buffers)
+        ]
+        self._messages = [
+            [pack_bytes(like).clone() for like in self._payload_templates] for _ in range(ctx.num_workers)
+        ]
+        self._upload_weights = [parameter.detach().clone() for parameter in self._parameters]  # at the last upload
         self._age = strategy.delay  # steps since then
-        self._sizes = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
+        self._squared_norms = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
 
-    def step(self, take: Callable[[], Any]) -> None:
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
         uploads = self._age >= self._strategy.delay or self._has_changed()
         with torch.no_grad():
             if uploads:
-                self._choose()
+                self._prepare_upload()
             self._age += 1
             self._send(uploads)
-            with self._ctx.trace.span("decompress"), repeats(self, "sum"):
-                self._add_up()
-            self._sizes.append(_squared(self._buckets.flats))
-        take()
+            with self._ctx.trace.span("decompress"), repeated_region(self, "sum"):
+                self._sum_messages()
+            self._squared_norms.append(_squared_norm(self._buckets.flat_buffers))
+        optimizer_step()
 
-    def _add_up(self) -> None:
-        """The buckets become the sum of all messages, new and old ones."""
-        for index, flat in enumerate(self._buckets.flats):
+    def _sum_messages(self) -> None:
+        """Fill the buckets with the sum of every worker's most recent message."""
+        for index, flat in enumerate(self._buckets.flat_buffers):
             flat.zero_()
             for messages in self._messages:
-                payload = Payload(unpacked(messages[index], self._like[index]))
+                payload = Payload(unpack_bytes(messages[index], self._payload_templates[index]))
                 self._codec.add(payload, self._shapes[index], flat)
 
     def _has_changed(self) -> bool:
-        workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._sizes) / self._strategy.delay
-        pairs = zip(self._buckets.flats, self._gradients_before(), strict=True)
-        change = workers**2 * _squared(now - before for now, before in pairs)
-        return not change <= allowed / workers**2  # what is not a number is news, too
+        workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
+        pairs = zip(self._buckets.flat_buffers, self._gradients_at_upload_weights(), strict=True)
+        change = workers**2 * _squared_norm(now - before for now, before in pairs)
+        return not change <= allowed / workers**2  # written so that NaN also triggers an upload
 
-    def _gradients_before(self) -> list[Tensor]:
-        """The gradients of this step's samples at the weights of the last upload, like the buckets."""
+    def _gradients_at_upload_weights(self) -> list[Tensor]:
+        """Recompute this batch's gradients at the weights of the last upload, one flat tensor per bucket."""
         gradients = [parameter.grad for parameter in self._parameters]
-        statistics = [(buffer, buffer.clone()) for buffer in self._loop.model.buffers()]
+        saved_buffers = [(buffer, buffer.clone()) for buffer in self._loop.model.buffers()]
         self._swap_weights()
         for parameter in self._parameters:
             parameter.grad = None
         try:
-            self._loop.again()
-            return [torch.cat([_flat_gradient(p) for p in one.parameters]).mul_(self._weight) for one in self._layouts]
+            self._loop.recompute_gradients()
+            return [
+                torch.cat([_flat_gradient(p) for p in layout.parameters]).mul_(self._weight) for layout in self._layouts
+            ]
         finally:
             self._swap_weights()
             for parameter, gradient in zip(self._parameters, gradients, strict=True):
                 parameter.grad = gradient
             with torch.no_grad():
-                for buffer, value in statistics:
+                for buffer, value in saved_buffers:
                     buffer.copy_(value)
 
     def _swap_weights(self) -> None:
         for index, parameter in enumerate(self._parameters):
-            parameter.data, self._before[index] = self._before[index], parameter.data
+            parameter.data, self._upload_weights[index] = self._upload_weights[index], parameter.data
 
-    def _encoded(self, index: int, flat: Tensor) -> tuple[Tensor, ...]:
-        with self._ctx.trace.span("compress"), repeats(self, "encode", index):
-            encoded = self._codec.encode(flat, self._shapes[index], self._left[index], self._streams)
-        payload, self._left[index] = encoded
+    def _encode(self, index: int, flat: Tensor) -> tuple[Tensor, ...]:
+        with self._ctx.trace.span("compress"), repeated_region(self, "encode", index):
+            encoded = self._codec.encode(flat, self._shapes[index], self._residuals[index], self._streams)
+        payload, self._residuals[index] = encoded
         return payload.sent
 
-    def _choose(self) -> None:
-        """This worker's message is a new one."""
-        for index, flat in enumerate(self._buckets.flats):
-            self._messages[self._ctx.rank][index].copy_(packed(self._encoded(index, flat)))
-        for before, now in zip(self._before, self._parameters, strict=True):
+    def _prepare_upload(self) -> None:
+        """Encode the current gradients as this worker's message, and save the current weights."""
+        for index, flat in enumerate(self._buckets.flat_buffers):
+            self._messages[self._ctx.rank][index].copy_(pack_bytes(self._encode(index, flat)))
+        for before, now in zip(self._upload_weights, self._parameters, strict=True):
             before.copy_(now)
         self._age = 0
         self._ctx.trace.count("uploads", 1)
 
     def _send(self, uploads: bool) -> None:
-        """New messages go to all workers, after each has said whether it has one."""
+        """All-gather the upload flags, then send each new message to all other workers."""
         workers, group, device = range(self._ctx.num_workers), self._ctx.workers, self._ctx.device
-        said = torch.empty(len(workers), dtype=torch.uint8, device=device)
-        all_gather_single(said, torch.full((1,), uploads, dtype=torch.uint8, device=device), group=group)
+        upload_flags = torch.empty(len(workers), dtype=torch.uint8, device=device)
+        all_gather_single(upload_flags, torch.full((1,), uploads, dtype=torch.uint8, device=device), group=group)
         works: list[dist.Work] = []
-        for source in said.nonzero().flatten().tolist():
+        for source in upload_flags.nonzero().flatten().tolist():
             for message in self._messages[source]:
                 if source == self._ctx.rank:
                     works += [work for to in workers if to != source for work in post_send(message, to, group)]
@@ -204,18 +210,18 @@ class _SASG(GradientAttachment):
         wait_all(works)
 
     def state_dict(self) -> dict[str, Any]:
-        own = {"age": self._age, "before": self._before}
-        return {"left": self._left, "own": own, "messages": self._messages, "sizes": list(self._sizes)}
+        own = {"age": self._age, "before": self._upload_weights}
+        return {"left": self._residuals, "own": own, "messages": self._messages, "sizes": list(self._squared_norms)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for mine, left in zip(self._left, state["left"], strict=True):
-            load_state(mine, left)
+        for residual, saved_residual in zip(self._residuals, state["left"], strict=True):
+            load_codec_state(residual, saved_residual)
         if len(state["messages"]) != self._ctx.num_workers:
             return  # every worker begins with an upload, as after a start
         self._age = state["own"]["age"]
-        self._sizes.extend(state["sizes"])
+        self._squared_norms.extend(state["sizes"])
         saved = [*state["own"]["before"], *chain(*state["messages"])]
-        for tensor, value in zip([*self._before, *chain(*self._messages)], saved, strict=True):
+        for tensor, value in zip([*self._upload_weights, *chain(*self._messages)], saved, strict=True):
             tensor.copy_(value)
 
 
@@ -224,5 +230,5 @@ def _flat_gradient(parameter: Tensor) -> Tensor:
     return gradient.detach().reshape(-1)
 
 
-def _squared(tensors: Iterable[Tensor]) -> float:
+def _squared_norm(tensors: Iterable[Tensor]) -> float:
     return sum(float(tensor.square().sum()) for tensor in tensors)

@@ -1,4 +1,4 @@
-"""signSGD: one bit per number."""
+"""signSGD: sends one bit per gradient value."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.distributed.compression.sign import ScaledSign, Sign
+from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.distributed.exchange.recipe import Parts, Recipe
 from geartrain.strategies import papers
-from geartrain.training.authoring import Needs, Size
+from geartrain.training.authoring import Requirements, Size
 
 
 @dataclass(frozen=True, kw_only=True)
-class SignSGD(Recipe):
-    """Gradients as signs.
+class SignSGD(CompressedStrategy):
+    """Compresses gradients to their signs.
 
         kind=error_feedback:   u_i = weight_i * g_i + e_i,   c_i = (||u_i||_1 / n) sgn(u_i)  per tensor
                                g <- sum_i c_i,   e_i <- u_i - c_i
         kind=majority:         g <- sgn(sum_i sgn(g_i))      each worker has a vote, whatever its share of the samples
 
-    Zero counts as positive; where votes are even, g is 0.
+    Zero counts as positive. A tied vote gives g = 0.
 
-    Differs from the paper: votes are gathered by all workers, so that one bit goes up and W - 1 come down, where a
-    server would send one down; no sign of the momentum (Signum).
+    Differs from the paper: all workers gather the votes, so each receives W - 1 bits per value where a server would
+    send it one; the sign of the momentum (Signum) is not implemented.
 
     Args:
         kind: "error_feedback": signs with the mean size of each tensor; what they miss is added to the next gradient;
@@ -46,20 +46,20 @@ class SignSGD(Recipe):
     name = "sign_sgd"
     paper = papers.SIGN_SGD
     effect = "lossy"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
 
     kind: Literal["error_feedback", "majority"] = "error_feedback"
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 
     @property
-    def parts(self) -> Parts:
-        """What it is made of."""
-        votes = self.kind == "majority"
-        return Parts(
-            codec=Sign() if votes else ScaledSign(),
+    def compression(self) -> CompressionConfig:
+        """The sign codec and feedback for `kind`, combined with an all-gather exchange."""
+        uses_majority = self.kind == "majority"
+        return CompressionConfig(
+            codec=Sign() if uses_majority else ScaledSign(),
             exchange=GatherSum(),
-            feedback="none" if votes else "error_feedback",
+            feedback="none" if uses_majority else "error_feedback",
             bucket_size=self.bucket_size,
             overlap=self.overlap,
         )

@@ -1,4 +1,4 @@
-"""TernGrad: every number becomes -s, 0 or s at random, s the largest of its tensor."""
+"""TernGrad: stochastically rounds gradients to -s, 0 or s, the tensor's largest magnitude."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import Literal
 
 from geartrain.distributed.compression import terngrad
 from geartrain.distributed.exchange.all_reduce import AllReduce
+from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.distributed.exchange.recipe import Parts, Recipe
 from geartrain.strategies import papers
-from geartrain.training.authoring import Needs, Size
+from geartrain.training.authoring import Requirements, Size
 
 
 @dataclass(frozen=True, kw_only=True)
-class TernGrad(Recipe):
-    """Gradients in three values.
+class TernGrad(CompressedStrategy):
+    """Quantizes gradients to three values.
 
         s   = max |x| per tensor,   t_j = sgn(x_j) Bernoulli(|x_j| / s)
         g  <- sum_i s_i t_i                                 scaler=own: 2 bits a number, one all-gather
         g  <- (max_i s_i) sum_i t_i                         scaler=shared: sums in [-W, W], one all-reduce of bytes
 
-    The mean over draws is the gradient.
+    The quantizer is unbiased.
 
     Differs from the paper: no clipping at 2.5 standard deviations; workers exchange gradients without a server.
 
@@ -31,8 +31,9 @@ class TernGrad(Recipe):
         bucket_size: largest size of a bucket of gradients; none: one bucket.
         overlap: send a bucket during backward.
 
-    Costs, per worker and step, for n numbers in T tensors: shared, by a ring, 2 (W - 1)/W (n + T element) bytes in 4
-    (W - 1) messages per bucket; own (W - 1) (n/4 + T element) bytes in W - 1. Nothing is kept.
+    Costs, per worker and step, for n values in T tensors: "shared" sends 2 (W - 1)/W (n + T element) bytes in 4 (W - 1)
+    messages per bucket with a ring; "own" sends (W - 1) (n/4 + T element) bytes in W - 1 messages. No state is stored
+    between steps.
 
     Use "own" with up to 8 workers; with more, "shared" sends less. Its variance is higher than that of `qsgd` with 4
     bits. With "shared", only the search for the largest s is hidden behind backward, because encoding needs its result.
@@ -45,18 +46,18 @@ class TernGrad(Recipe):
     name = "terngrad"
     paper = papers.TERNGRAD
     effect = "lossy"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
 
     scaler: Literal["shared", "own"] = "shared"
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 
     @property
-    def parts(self) -> Parts:
-        """What it is made of."""
+    def compression(self) -> CompressionConfig:
+        """The TernGrad codec and the exchange for `scaler`."""
         shared = self.scaler == "shared"
-        return Parts(
-            codec=terngrad.SharedTernGrad() if shared else terngrad.TernGrad(),
+        return CompressionConfig(
+            codec=terngrad.SharedTernGradCodec() if shared else terngrad.TernGradCodec(),
             exchange=AllReduce() if shared else GatherSum(),
             bucket_size=self.bucket_size,
             overlap=self.overlap,

@@ -1,25 +1,25 @@
-"""Top-k: each worker sends its k largest numbers with their places, and keeps the rest for later."""
+"""Top-k: each worker sends its k largest gradient values and their indices, and keeps the rest."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from geartrain.distributed.compression import top_k
+from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig, Feedback
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.distributed.exchange.recipe import Feedback, Parts, Recipe
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.authoring import Equivalence, Needs, Share, Size
+from geartrain.training.authoring import Equivalence, Proportion, Requirements, Size
 
 
 @dataclass(frozen=True, kw_only=True)
-class TopK(Recipe):
-    """Sparse gradients: the largest numbers now, the others when they have grown.
+class TopK(CompressedStrategy):
+    """Sends the largest gradient values and accumulates the others for later steps.
 
         u_i  = weight_i * g_i + e_i
-        S_i  = places of the k largest |u_i|,   k = max(1, floor(density * n))  per bucket
-        g   <- sum_i u_i on S_i,                one all-gather of (values, places)
-        e_i <- u_i with S_i zeroed              so that  sent + new e = gradient + old e, to the bit
+        S_i  = indices of the k largest |u_i|,  k = max(1, floor(density * n))  per bucket
+        g   <- sum_i u_i on S_i,                one all-gather of (values, indices)
+        e_i <- u_i with S_i zeroed              so that  sent + new e = gradient + old e, bit for bit
 
     Differs from the paper: k is counted per bucket, not over the whole gradient, unless there is one bucket; gradients
     are weighted by samples before, so nothing is divided by W; densities do not warm up.
@@ -31,10 +31,10 @@ class TopK(Recipe):
         bucket_size: largest size of a bucket of gradients; none: one bucket.
         overlap: send a bucket during backward.
 
-    Costs, per worker and step: (W - 1) k (element + 4) bytes in W - 1 messages per bucket. With fp32 and density 0.01 a
-    payload has 2 % of the gradients' bytes; a ring all-reduce sends 2 (W - 1)/W times those, so that what goes on the
-    wire is W % of it. One copy of the gradients is kept, two with momentum correction. Choosing reads a bucket several
-    times.
+    Costs, per worker and step: (W - 1) k (element + 4) bytes in W - 1 messages per bucket. With fp32 and density 0.01,
+    a payload is 2 % of the gradient size. A ring all-reduce sends 2 (W - 1)/W times the gradient size, so top-k causes
+    W % of its traffic. One copy of the gradients is stored, two with momentum correction. Selection reads each bucket
+    several times.
 
         T = (W - 1) alpha + (W - 1) P/B,   P = k (element + 4)        by the cluster's all-gather
 
@@ -50,18 +50,18 @@ class TopK(Recipe):
     name = "top_k"
     paper = papers.COMM_SURVEY
     effect = "lossy"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
 
-    density: Share = 0.01
+    density: Proportion = 0.01
     feedback: Feedback = "error_feedback"
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 
     @property
-    def parts(self) -> Parts:
-        """What it is made of."""
-        return Parts(
-            codec=top_k.TopK(density=self.density),
+    def compression(self) -> CompressionConfig:
+        """The top-k codec, combined with an all-gather exchange."""
+        return CompressionConfig(
+            codec=top_k.TopKCodec(density=self.density),
             exchange=GatherSum(),
             feedback=self.feedback,
             bucket_size=self.bucket_size,

@@ -1,4 +1,4 @@
-"""AdaScale: the learning rate of one small batch, times a gain that is measured while training on many."""
+"""AdaScale: scales the small-batch learning rate by a gain estimated from the gradient variance."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Work, Workload
-from geartrain.distributed.exchange.grad_reduce import gradient_sum
-from geartrain.perf.comm.on_topology import native_collective
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.distributed.exchange.grad_reduce import make_grad_reducer
+from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.strategies import papers
-from geartrain.strategies.data_parallel.synchronous import Exchange, Synchronous
+from geartrain.strategies.data_parallel.synchronous import AllReduceAlgorithm, Synchronous
 from geartrain.training.authoring import (
-    Attachment,
     BucketExchange,
     Context,
     Count,
     Equivalence,
-    GradientAttachment,
-    Loop,
-    Needs,
+    GradientSyncHooks,
     Positive,
+    Requirements,
     Size,
+    StepHooks,
     Strategy,
     StrategyError,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
 )
-from geartrain.training.core.buckets import bucket_layouts, trainable
+from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdaScale(Strategy):
-    """Synchronous SGD whose learning rate grows with the batch by as much as the noise of the gradients allows.
+    """Synchronous SGD whose learning rate grows with the batch as far as the gradient noise allows.
 
-        S base batches a step, W workers times c passes; g_j the gradient of base batch j, gbar their mean
+        S base batches per step, W workers times c micro-batches; g_j the gradient of base batch j, gbar their mean
 
         sig2 = sum_j |g_j|^2 / (S - 1) - S/(S - 1) |gbar|^2        variance of one base batch's gradient, at least 1e-6
         mu2  = |gbar|^2 - sig2/S                                   square of the true gradient's length, at least 0
@@ -52,20 +52,21 @@ class AdaScale(Strategy):
         avg: the plain mean of all steps while t < 1/(1 - theta), then avg <- theta avg + (1 - theta) new;
              theta = max(1 - S/1000, 0)
 
-    Differs from the paper: a scale S that is not the number n of base batches is that of a public implementation, sig2
-    = (S/n) sum_j |g_j|^2 / (n - 1) - S/(n - 1) |gbar|^2. Base batches of different sizes count by their samples, as
-    w_j n |g_j|^2 with a share w_j of the batch; the variance is then that of one of mean size. One gain for the model.
+    Differs from the paper: if the scale S is not the number n of base batches, a public implementation's formula is
+    used, sig2 = (S/n) sum_j |g_j|^2 / (n - 1) - S/(n - 1) |gbar|^2. Base batches of different sizes are weighted by
+    their samples, as w_j n |g_j|^2 for a fraction w_j of the batch; the variance then refers to a base batch of mean
+    size. The entire model has one gain.
 
     Args:
-        accumulate: number of passes c of each worker per step, each on its own part of the worker's share; in your own
-            loop, `attach(accumulate=...)` sets it.
-        accumulation: "mean" if your own loop divides the loss by the number of passes, "sum" if not; then the exchanged
-            gradient is divided.
+        num_microbatches: number of gradient accumulation steps c, each on a part of the worker's batch; in your own
+            loop, set it with `attach(num_microbatches=...)`.
+        accumulation: "mean" if your own loop divides the loss by the number of micro-batches, "sum" if not; then the
+            exchanged gradient is divided.
         scale: S, above 0; none: the number of base batches, W c.
-        exchange, bucket_size, overlap: as for `synchronous`; with overlap buckets travel during the last pass.
+        exchange, bucket_size, overlap: as for `synchronous`; with overlap, buckets are sent during the last backward.
 
-    Costs, per worker and step, what `synchronous` costs, and one all-reduce of a number of at least 4 bytes. The
-    squares of all gradients are added up twice.
+    Costs, per worker and step, the same as `synchronous`, plus an all-reduce of one scalar of at least 4 bytes. The
+    squared gradient norm is computed twice.
 
         steps to the end = T / mean r   for T steps with S = 1
 
@@ -82,26 +83,26 @@ class AdaScale(Strategy):
     name = "adascale"
     paper = papers.ADASCALE
     effect = "rescaled"
-    needs = Needs(lanes=True, attachable=True)
+    requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"
 
     num_microbatches: Count = 1
     accumulation: Literal["mean", "sum"] = "mean"
     scale: Positive | None = None
-    exchange: Exchange = "native"
+    exchange: AllReduceAlgorithm = "native"
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 
     @property
     def synchronous(self) -> Synchronous:
-        """What exchanges the gradients."""
+        """The synchronous strategy that exchanges the gradients."""
         return Synchronous(exchange=self.exchange, bucket_size=self.bucket_size, overlap=self.overlap)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(ctx, task, self.attach, passes=self.num_microbatches)
+        return TaskWorker(ctx, task, self.attach, num_microbatches=self.num_microbatches)
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return _AdaScale(self, ctx, loop)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return _AdaScaleHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -109,51 +110,58 @@ class AdaScale(Strategy):
             Equivalence(AdaScale(bucket_size=None, overlap=False), "equals", AdaScale()),
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        plain = self.synchronous.cost(workload, place, batch, model)
-        if place.num_workers * self.num_microbatches == 1:
-            return plain
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        sync_cost = self.synchronous.cost(workload, placement, batch, compute_model)
+        if placement.num_workers * self.num_microbatches == 1:
+            return sync_cost
         size = max(workload.element_size, 4)
-        seconds, traffic = native_collective(place, "all_reduce", size, size)
+        seconds, traffic = native_collective_cost(placement, "all_reduce", size, size)
         return Cost(
-            compute=plain.compute + self._squares_time(workload, place, model),
-            exposed_communication=plain.exposed_communication + seconds,
-            hidden_communication=plain.hidden_communication,
-            sent=tuple(before + more for before, more in zip(plain.sent, traffic, strict=True)),
-            memory=self._memory(workload, place, batch),
-            notes=plain.notes,
+            compute=sync_cost.compute + self._squared_norm_time(workload, placement, compute_model),
+            exposed_communication=sync_cost.exposed_communication + seconds,
+            hidden_communication=sync_cost.hidden_communication,
+            sent=tuple(before + more for before, more in zip(sync_cost.sent, traffic, strict=True)),
+            memory=self._memory(workload, placement, batch),
+            notes=sync_cost.notes,
         )
 
-    def _memory(self, workload: Workload, place: Placement, batch: int) -> dict[str, int]:
-        """In all passes but the last gradients are made beside the buckets; squares are made of a bucket at a time."""
-        samples = -(-max(cost_terms.shares(place, batch)) // self.num_microbatches)
+    def _memory(self, workload: Workload, placement: Placement, batch: int) -> dict[str, int]:
+        """Return a worker's peak memory in bytes, by category.
+
+        In all but the last accumulation step, gradients are allocated in addition to the buckets. Squares are computed
+        one bucket at a time.
+        """
+        samples = -(-max(cost_terms.local_batch_sizes(placement, batch)) // self.num_microbatches)
         size = workload.gradient_bytes
         squares = min(size, self.bucket_size or size)
         return cost_terms.worker_memory(
             workload,
             samples,
             gradients="kept" if self.overlap or self.num_microbatches > 1 else "moved",
-            afterwards=squares,
+            post_backward_temporaries=squares,
             added=size if self.num_microbatches > 1 else 0,
         )
 
-    def _squares_time(self, workload: Workload, place: Placement, model: ComputeModel) -> float:
-        """Seconds in which the slowest worker adds up squares: in each pass, and of the mean."""
+    def _squared_norm_time(self, workload: Workload, placement: Placement, compute_model: ComputeModel) -> float:
+        """Return the slowest worker's seconds for the squared norms of all micro-batches and their mean."""
         sums = self.num_microbatches + 1
         numel, tensors = sums * workload.num_parameters, sums * len(workload.parameters)
-        work = Work("squares", 2 * numel, numel * workload.element_size, workload.dtype, tensors)
-        return cost_terms.slowest_time(work, place, model)
+        work = OpCost("squares", 2 * numel, numel * workload.element_size, workload.dtype, tensors)
+        return cost_terms.slowest_op_time(work, placement, compute_model)
 
 
 @dataclass
-class Gain:
-    """The running averages, the gain that follows from them, and how far training is.
+class GainEstimator:
+    """Tracks running gradient statistics, the resulting AdaScale gain, and training progress.
 
     Attributes:
-        variance, square: averages of sig2 and mu2.
-        steps: of which they are averages.
-        value: the gain r of the step that is being taken.
-        progress: tau, in steps of one base batch, before that step.
+        variance: Running average of the gradient variance, sig2.
+        square: Running average of the true gradient's squared norm, mu2.
+        steps: Number of steps averaged so far.
+        value: The gain r of the current step.
+        progress: tau before the current step, in steps of one base batch.
     """
 
     variance: float = 0.0
@@ -165,45 +173,47 @@ class Gain:
     def __post_init__(self) -> None:
         self._rates: list[Any] = []
 
-    def feed(self, squares: float, mean_square: float, batches: int, scale: float) -> None:
-        """Take what a step has measured; nothing where it is not finite, as a gradient scaler leaves out such a step.
+    def update(self, squares: float, mean_square: float, batches: int, scale: float) -> None:
+        """Update the averages and the gain with one step's measurements.
+
+        Non-finite measurements are ignored, because a gradient scaler skips such a step.
 
         Args:
-            squares: sum over its base batches of the squared length of the gradient.
-            mean_square: squared length of their mean.
-            batches: how many they are, at least 2.
-            scale: S.
+            squares: Sum of the squared gradient norms of the step's base batches.
+            mean_square: Squared norm of their mean gradient.
+            batches: Number of base batches, at least 2.
+            scale: The batch scale S.
         """
         if not math.isfinite(squares + mean_square):
             return
         variance = scale / batches * squares / (batches - 1) - scale / (batches - 1) * mean_square
         self.steps += 1
-        keep = self._keep(scale)
-        self.variance = keep * self.variance + (1 - keep) * max(variance, 1e-6)
-        self.square = keep * self.square + (1 - keep) * max(mean_square - variance / scale, 0.0)
+        decay = self._decay(scale)
+        self.variance = decay * self.variance + (1 - decay) * max(variance, 1e-6)
+        self.square = decay * self.square + (1 - decay) * max(mean_square - variance / scale, 0.0)
         if self.steps > 1:
             self.value = (self.variance + self.square) / (self.variance / scale + self.square)
 
-    def _keep(self, scale: float) -> float:
-        """The share of the average that stays."""
+    def _decay(self, scale: float) -> float:
+        """Return the decay factor of the running averages."""
         theta = max(1 - scale / 1000, 0.0)
         return min(theta, 1 - 1 / self.steps)
 
-    def raise_rates(self, optimizer: Optimizer) -> None:
-        """Before a step: multiply the learning rates by the gain."""
+    def scale_learning_rates(self, optimizer: Optimizer) -> None:
+        """Multiply the learning rates by the gain, before an optimizer step."""
         self._rates = [group["lr"] for group in optimizer.param_groups]
         for group in optimizer.param_groups:
             group["lr"] = group["lr"] * self.value
 
-    def restore_rates(self, optimizer: Optimizer) -> None:
-        """After the step."""
+    def restore_learning_rates(self, optimizer: Optimizer) -> None:
+        """Restore the learning rates and advance `progress`, after an optimizer step."""
         for group, rate in zip(optimizer.param_groups, self._rates, strict=True):
             group["lr"] = rate
         self.progress += self.value
 
 
-class _Squares:
-    """The squared length of each gradient that autograd makes, before anything is added to it or exchanged."""
+class _SquaredNormTracker:
+    """Sums the squared norms of gradients as autograd produces them, before accumulation or exchange."""
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._hooks = [parameter.register_hook(self._add) for parameter in parameters]
@@ -214,7 +224,7 @@ class _Squares:
         self._sum += gradient.detach().to(self._sum.dtype).square().sum()
 
     def take(self, factor: float) -> Tensor:
-        """What has come since the last time, times a factor."""
+        """Return the accumulated sum times `factor`, and reset it."""
         taken = self._sum * factor
         self._sum.zero_()
         return taken
@@ -224,41 +234,43 @@ class _Squares:
             hook.remove()
 
 
-class _Meter:
-    """Measures the gain on one worker: squares before the exchange, added up over the workers, and of the mean."""
+class _GainMeter:
+    """Measures the gain from squared gradient norms before and after the all-reduce."""
 
-    def __init__(self, strategy: AdaScale, ctx: Context, parameters: Sequence[nn.Parameter], passes: int) -> None:
-        self._ctx, self.batches = ctx, ctx.num_workers * passes
+    def __init__(
+        self, strategy: AdaScale, ctx: Context, parameters: Sequence[nn.Parameter], num_microbatches: int
+    ) -> None:
+        self._ctx, self.batches = ctx, ctx.num_workers * num_microbatches
         self._scale = strategy.scale or float(self.batches)
-        self.gain = Gain()
+        self.gain = GainEstimator()
         if self.batches == 1 and strategy.scale is not None:
             raise StrategyError(
                 f"{strategy} cannot measure the variance of one base batch a step; take several workers or passes"
             )
-        self._squares = _Squares(parameters) if self.batches > 1 else None
+        self._squares = _SquaredNormTracker(parameters) if self.batches > 1 else None
         self._total: Tensor | None = None
         self._work: dist.Work | None = None
 
     def backward_ended(self, factor: float) -> None:
-        """A pass is over, whose gradients have to be multiplied by the root of `factor`."""
+        """Record the squared gradient norm of the finished backward pass, scaled by `factor`."""
         if self._squares:
             squares = self._squares.take(factor)
             self._total = squares if self._total is None else self._total + squares
 
     def start(self) -> None:
-        """The last pass is over: tell the other workers."""
+        """Start all-reducing the squared norms, after the last backward pass of the step."""
         if self._total is not None and self._ctx.num_workers > 1:
             self._work = dist.all_reduce(self._total, group=self._ctx.workers, async_op=True)
 
     def finish(self, means: Sequence[Tensor]) -> None:
-        """The gradients are exchanged: set the gain of this step."""
+        """Update the gain from the all-reduced gradients `means`."""
         if self._total is None:
             return
         square = torch.stack([mean.to(self._total.dtype).square().sum() for mean in means]).sum()
         if self._work is not None:
             self._work.wait()
         if not self._ctx.meta:
-            self.gain.feed(self._total.item(), square.item(), self.batches, self._scale)
+            self.gain.update(self._total.item(), square.item(), self.batches, self._scale)
         self._total = self._work = None
 
     def close(self) -> None:
@@ -266,19 +278,21 @@ class _Meter:
             self._squares.close()
 
 
-class _AdaScale(GradientAttachment):
-    """Attributes: gain, of the last step; progress, tau."""
+class _AdaScaleHooks(GradientSyncHooks):
+    """Step hooks for AdaScale. They expose the last step's `gain`, and tau as `progress`."""
 
-    def __init__(self, strategy: AdaScale, ctx: Context, loop: Loop) -> None:
-        parameters = trainable(loop.model)
-        self._meter = _Meter(strategy, ctx, parameters, loop.accumulate)
+    def __init__(self, strategy: AdaScale, ctx: Context, loop: TrainingLoop) -> None:
+        parameters = trainable_parameters(loop.model)
+        self._meter = _GainMeter(strategy, ctx, parameters, loop.num_microbatches)
         layouts = bucket_layouts(parameters, strategy.bucket_size)
         exchange = (
-            gradient_sum(ctx, strategy.exchange, overlap=strategy.overlap) if ctx.num_workers > 1 else BucketExchange()
+            make_grad_reducer(ctx, strategy.exchange, overlap=strategy.overlap)
+            if ctx.num_workers > 1
+            else BucketExchange()
         )
         super().__init__(loop, layouts, exchange, ctx.workers, overlap=strategy.overlap)
-        self._loop, self._passes = loop, loop.accumulate
-        self._divided = loop.of_task or strategy.accumulation == "mean"
+        self._loop, self._num_microbatches = loop, loop.num_microbatches
+        self._loss_is_averaged = loop.is_task_loop or strategy.accumulation == "mean"
 
     @property
     def gain(self) -> float:
@@ -288,34 +302,34 @@ class _AdaScale(GradientAttachment):
     def progress(self) -> float:
         return self._meter.gain.progress
 
-    def pass_ended(self, weight: float) -> None:
+    def after_microbatch(self, weight: float) -> None:
         self._meter.backward_ended(self._meter.batches / weight)  # the gradient at hand is w_j g_j
 
-    def gradients_ready(self) -> None:
-        if not self._loop.of_task:
-            self._meter.backward_ended(self._passes**2 if self._divided else 1)
+    def after_backward(self) -> None:
+        if not self._loop.is_task_loop:
+            self._meter.backward_ended(self._num_microbatches**2 if self._loss_is_averaged else 1)
         self.start_all()
         self._meter.start()
         self.wait_for_all()
-        if not self._divided:
-            for flat in self._buckets.flats:
-                flat.div_(self._passes)
-        self._meter.finish(self._buckets.flats)
+        if not self._loss_is_averaged:
+            for flat in self._buckets.flat_buffers:
+                flat.div_(self._num_microbatches)
+        self._meter.finish(self._buckets.flat_buffers)
 
     def before_step(self) -> None:
-        self._meter.gain.raise_rates(self._loop.optimizer)
+        self._meter.gain.scale_learning_rates(self._loop.optimizer)
 
     def after_step(self) -> None:
-        self._meter.gain.restore_rates(self._loop.optimizer)
+        self._meter.gain.restore_learning_rates(self._loop.optimizer)
 
-    def record(self) -> Mapping[str, float]:
+    def step_metrics(self) -> Mapping[str, float]:
         return {"gain": self.gain, "progress": self.progress}
 
     def state_dict(self) -> dict[str, Any]:
         return asdict(self._meter.gain)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._meter.gain = Gain(**state)
+        self._meter.gain = GainEstimator(**state)
 
     def close(self) -> None:
         self._meter.close()

@@ -1,4 +1,4 @@
-"""PeerToPeer: every worker talks to every other one, without servers."""
+"""PeerToPeer: every worker exchanges gradients directly with every other, without servers."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.sharded_optimizer import (
-    ShardUpdate,
+    ShardOptimizer,
     add_in_order,
     reshard_evenly,
     shard_layout,
@@ -24,29 +24,29 @@ from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
-    Attachment,
     Batches,
     BucketExchange,
     Context,
     Equivalence,
-    GradientAttachment,
-    Loop,
-    Needs,
+    GradientSyncHooks,
+    Requirements,
     Stateful,
+    StepHooks,
     StepResult,
     Strategy,
     StrategyError,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
 )
-from geartrain.training.core.backward import backward, nonfinite_flag_of, on_device
-from geartrain.training.core.buckets import GradientBuckets, Layout, flat_parameters
+from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 
-MOST_PAIRED = 1000
-"""Workers whose messages to each other are priced one by one: a million, some seconds (chosen)."""
+MAX_PAIRWISE_WORKERS = 1000
+"""Most workers for which each message is estimated separately. A million messages take seconds."""
 
-_GRADIENT, _PARAMETER = 1, 2
+_GRADIENT_TAG, _PARAMETER_TAG = 1, 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,10 +81,12 @@ class PeerToPeer(Strategy):
 
     name = "peer_to_peer"
     paper = papers.PS_P2P_RING
-    needs = Needs()
-    no_loop = "each worker updates a part of the model with an optimizer of its own; yours would step with all of it"
+    requirements = Requirements()
+    attach_unsupported_reason = (
+        "each worker updates a part of the model with an optimizer of its own; yours would step with all of it"
+    )
     on_resize = "equal"
-    searched = {
+    search_space = {
         "kind": ("sharded", "broadcast"),
         "sends": ("one_at_a_time", "all_at_once"),
     }
@@ -97,10 +99,10 @@ class PeerToPeer(Strategy):
             return _ShardedWorker(self, ctx, task)
         return TaskWorker(ctx, task, self.attach)
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        """For kind=broadcast. With kind=sharded the optimizer is made for a part of the model, by the task."""
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        """Return the hooks for kind=broadcast. kind=sharded needs a task to build each shard's optimizer."""
         layout = shard_layout(loop.model, 1, "even")
-        return GradientAttachment(loop, [layout], _ToAll(self, ctx, layout), ctx.workers, overlap=False)
+        return GradientSyncHooks(loop, [layout], _BroadcastExchange(self, ctx, layout), ctx.workers, overlap=False)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -114,36 +116,38 @@ class PeerToPeer(Strategy):
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         if self.kind == "broadcast":
             return states[0]
-        found = list(states)
-        update = reshard_evenly([state["update"] for state in found], rank, num_workers)
-        return {"model": found[0]["model"], "update": update}
+        old_states = list(states)
+        update = reshard_evenly([state["update"] for state in old_states], rank, num_workers)
+        return {"model": old_states[0]["model"], "update": update}
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
         if self.kind == "sharded":
-            return self._sharded_cost(workload, place, batch, model)
-        return self._broadcast_cost(workload, place, batch, model)
+            return self._sharded_cost(workload, placement, batch, compute_model)
+        return self._broadcast_cost(workload, placement, batch, compute_model)
 
-    def _sharded_cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Cost:
-        compute = cost_terms.slowest(workload, place, batch, model)
-        workers, element = place.num_workers, workload.element_size
+    def _sharded_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        workers, element = placement.num_workers, workload.element_size
         shards = shard_sizes([workload.num_parameters], workers, "even")
-        gradients = self._travel(place, lambda source, target: shards[target] * element)
-        parameters = self._travel(place, lambda source, target: shards[source] * element)
-        serving = max(
-            (workers - 1) * cost_terms.reduce_time(place, rank, shard, workload, model)
-            + cost_terms.update_time(place, rank, shard, 1, workload, model)
+        gradients = self._all_to_all_time(placement, lambda source, target: shards[target] * element)
+        parameters = self._all_to_all_time(placement, lambda source, target: shards[source] * element)
+        update_seconds = max(
+            (workers - 1) * cost_terms.reduce_time(placement, rank, shard, workload, compute_model)
+            + cost_terms.update_time(placement, rank, shard, 1, workload, compute_model)
             for rank, shard in enumerate(shards)
         )
-        total, filled = sum(shards), sum(shard > 0 for shard in shards)
+        total, num_nonempty = sum(shards), sum(shard > 0 for shard in shards)
         sent = tuple(
             Traffic(
                 nbytes=(total - shard + (workers - 1) * shard) * element,
-                messages=filled - 1 + workers - 1 if shard else filled,
+                messages=num_nonempty - 1 + workers - 1 if shard else num_nonempty,
             )
             for shard in shards
         )
         return Cost(
-            compute=compute.gradient + serving,
+            compute=compute.forward_backward + update_seconds,
             exposed_communication=gradients + parameters,
             sent=sent,
             memory=cost_terms.worker_memory(
@@ -153,44 +157,48 @@ class PeerToPeer(Strategy):
                 gradients="moved",
                 received=(workers - 1) * max(shards) * element,
             ),
-            notes=(self._reading("2 (W - 1)" if self.sends == "one_at_a_time" else "2"),),
+            notes=(self._latency_note("2 (W - 1)" if self.sends == "one_at_a_time" else "2"),),
         )
 
-    def _broadcast_cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Cost:
-        compute = cost_terms.slowest(workload, place, batch, model)
-        workers, size = place.num_workers, workload.gradient_bytes
+    def _broadcast_cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+    ) -> Cost:
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        workers, size = placement.num_workers, workload.gradient_bytes
         numel = workload.num_parameters
-        adding = max(cost_terms.reduce_time(place, rank, numel, workload, model) for rank in place.unlike)
+        reduce_seconds = max(
+            cost_terms.reduce_time(placement, rank, numel, workload, compute_model) for rank in placement.distinct_ranks
+        )
         return Cost(
-            compute=compute.gradient + (workers - 1) * adding + compute.update,
-            exposed_communication=self._travel(place, lambda source, target: size),
+            compute=compute.forward_backward + (workers - 1) * reduce_seconds + compute.update,
+            exposed_communication=self._all_to_all_time(placement, lambda source, target: size),
             sent=(Traffic(nbytes=(workers - 1) * size, messages=workers - 1),) * workers,
             memory=cost_terms.worker_memory(
                 workload, compute.samples, gradients="moved", received=(workers - 1) * size
             ),
-            notes=(self._reading("W - 1" if self.sends == "one_at_a_time" else "1"),),
+            notes=(self._latency_note("W - 1" if self.sends == "one_at_a_time" else "1"),),
         )
 
-    def _travel(self, place: Placement, nbytes: Callable[[int, int], int]) -> float:
-        """Seconds in which every worker sends something to every other one, in the way of `sends`."""
-        workers, alone = place.num_workers, self.sends == "one_at_a_time"
+    def _all_to_all_time(self, placement: Placement, nbytes: Callable[[int, int], int]) -> float:
+        """Return the seconds for all workers to send `nbytes(source, target)` bytes to each other."""
+        workers, sequential = placement.num_workers, self.sends == "one_at_a_time"
 
         def flows(k: int) -> list[tuple[int, int, int]]:
             return [(i, (i + k) % workers, nbytes(i, (i + k) % workers)) for i in range(workers)]
 
-        if alone and place.alike and workers > 1:  # every round moves the same sizes, each over a wire of its own
-            return sum([cost_terms.transfer_time(place, flows(1))] * (workers - 1))
-        if workers > MOST_PAIRED:
+        if sequential and placement.homogeneous and workers > 1:  # all rounds send the same sizes over separate links
+            return sum([cost_terms.transfer_time(placement, flows(1))] * (workers - 1))
+        if workers > MAX_PAIRWISE_WORKERS:
             raise StrategyError(
                 f"{self}: {workers:,} workers send {workers * (workers - 1):,} messages, too many to be priced one by "
-                f"one; give {MOST_PAIRED:,} workers or fewer"
+                f"one; give {MAX_PAIRWISE_WORKERS:,} workers or fewer"
             )
         rounds = map(flows, range(1, workers))
-        if alone:
-            return sum(cost_terms.transfer_time(place, one) for one in rounds)
-        return cost_terms.transfer_time(place, [flow for one in rounds for flow in one])
+        if sequential:
+            return sum(cost_terms.transfer_time(placement, round_flows) for round_flows in rounds)
+        return cost_terms.transfer_time(placement, [flow for round_flows in rounds for flow in round_flows])
 
-    def _reading(self, terms: str) -> str:
+    def _latency_note(self, terms: str) -> str:
         return f"sends {self.sends}: {terms} sequential latency terms"
 
 
@@ -216,45 +224,45 @@ class _ShardedWorker(Stateful, Worker):
     def __init__(self, strategy: PeerToPeer, ctx: Context, task: Task) -> None:
         self._strategy, self._ctx, self._task = strategy, ctx, task
         self.model = task.model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = nonfinite_flag_of(self.model)
+        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         layout = shard_layout(self.model, ctx.num_workers, "even")
-        flat = flat_parameters(layout)
+        flat = flatten_parameters(layout)
         self._shards = [flat[part] for part in layout.slices()]
-        mine = self._shards[ctx.rank]
-        # The sum is made after all gradients are there: nothing is handed over during backward.
+        local_shard = self._shards[ctx.rank]
+        # Gradients are exchanged only after backward, so the bucket callback does nothing.
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         self._gradients = [bucket.flat for bucket in self._buckets.buckets]
-        self._pieces = [torch.empty_like(mine) for _ in range(ctx.num_workers)]
-        self._pieces[ctx.rank] = self._gradients[ctx.rank]
-        self._update = ShardUpdate(task, mine, self._pieces[ctx.rank]) if mine.numel() else None
+        self._received = [torch.empty_like(local_shard) for _ in range(ctx.num_workers)]
+        self._received[ctx.rank] = self._gradients[ctx.rank]
+        self._update = ShardOptimizer(task, local_shard, self._received[ctx.rank]) if local_shard.numel() else None
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
-        batch = on_device(batches.take(), ctx.device)
-        loss = backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
-        _exchange(self._strategy, ctx.workers, self._gradients, self._pieces, _GRADIENT)
+        batch = batch_to_device(batches.take(), ctx.device)
+        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        _exchange(self._strategy, ctx.workers, self._gradients, self._received, _GRADIENT_TAG)
         if self._update is not None:
-            add_in_order(self._pieces, into=ctx.rank)
+            add_in_order(self._received, into=ctx.rank)
             self._update.apply()
-        mine = [self._shards[ctx.rank]] * ctx.num_workers
-        _exchange(self._strategy, ctx.workers, mine, self._shards, _PARAMETER)
+        local_shard = [self._shards[ctx.rank]] * ctx.num_workers
+        _exchange(self._strategy, ctx.workers, local_shard, self._shards, _PARAMETER_TAG)
         return StepResult(None if ctx.meta else loss.item(), batch.num_samples)
 
     def close(self) -> None:
         self._buckets.close()
 
 
-class _ToAll(BucketExchange):
-    """Whole gradients, in one flat tensor, to everybody."""
+class _BroadcastExchange(BucketExchange):
+    """Sends the full gradient, as one flat tensor, to every other worker and sums the results."""
 
-    def __init__(self, strategy: PeerToPeer, ctx: Context, like: Layout) -> None:
-        self._strategy, self._group, first = strategy, ctx.workers, like.parameters[0]
+    def __init__(self, strategy: PeerToPeer, ctx: Context, layout: BucketLayout) -> None:
+        self._strategy, self._group, first = strategy, ctx.workers, layout.parameters[0]
         self._gradients = [
-            torch.empty(like.numel, dtype=first.dtype, device=first.device) for _ in range(ctx.num_workers)
+            torch.empty(layout.numel, dtype=first.dtype, device=first.device) for _ in range(ctx.num_workers)
         ]
 
     def start(self, flat: Tensor) -> None:
         rank, gradients = self._group.rank(), self._gradients
         gradients[rank] = flat
-        _exchange(self._strategy, self._group, [flat] * len(gradients), gradients, _GRADIENT)
+        _exchange(self._strategy, self._group, [flat] * len(gradients), gradients, _GRADIENT_TAG)
         add_in_order(gradients, into=rank)

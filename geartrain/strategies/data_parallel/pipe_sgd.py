@@ -1,4 +1,4 @@
-"""PipeSGD: the sum of the last gradients travels while the next ones are computed."""
+"""PipeSGD: all-reduces the previous step's gradients while the next ones are computed."""
 
 from __future__ import annotations
 
@@ -6,26 +6,26 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.model_average import FlatSum
+from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies import papers
-from geartrain.training.authoring import Attachment, Context, Loop, Needs, Strategy, StrategyError
-from geartrain.training.core.buckets import trainable
+from geartrain.training.authoring import Context, Requirements, StepHooks, Strategy, StrategyError, TrainingLoop
+from geartrain.training.core.buckets import trainable_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class PipeSGD(Strategy):
-    """Synchronous SGD whose gradients are one step late, so that their sum travels during a whole step.
+    """Delays gradients by one step, so that their all-reduce overlaps with an entire step.
 
         step t, on worker i, weights x_t, the same everywhere:
-            g_i(t)    <- gradient at x_t                          while the sum of g_j(t-1) travels
+            g_i(t)    <- gradient at x_t                          while the all-reduce of g_j(t-1) is in flight
             x_(t+1)   <- x_t - lr * sum_j p_j * g_j(t-1)          with the optimizer; x_1 = x_0, as nothing has come yet
-            sum_j p_j * g_j(t) begins to travel
+            start the all-reduce sum_j p_j * g_j(t)
 
-    so a gradient is applied one step late, at every t, and none is lost: the last one is applied at the end.
+    Every gradient is applied exactly one step later. None is lost: the last one is applied at the end of training.
 
-    Differs from the paper: workers weigh by their samples, which is the same where all take as many; it compresses what
-    travels, too, which is left out; one worker alone is as late as many.
+    Differs from the paper: workers are weighted by their sample counts, which is equivalent for equal batches; the
+    paper's compression is not implemented; the delay also applies with a single worker.
 
     Costs, per worker and step, for M bytes of gradients on W workers: an all-reduce, with a ring 2 M (W - 1)/W bytes in
     2 (W - 1) messages. Two extra copies of the gradients.
@@ -48,24 +48,32 @@ class PipeSGD(Strategy):
     name = "pipe_sgd"
     paper = papers.PIPE_SGD
     effect = "late"
-    plain_alone = False
-    needs = Needs(attachable=True)
+    matches_single_process = False
+    requirements = Requirements(attachable=True)
     on_resize = "equal"
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return _PipeSGD(ctx, loop)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return _PipeSGDHooks(ctx, loop)
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        compute = cost_terms.slowest(workload, place, batch, model, buckets=False)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
         # Copy into a flat tensor and out of the other one, tensor by tensor.
-        copying = cost_terms.passes_time(place, 4, 2 * len(workload.parameters), workload, model)
-        # Between two sums, so nothing hides behind it.
-        weighing = cost_terms.passes_time(place, 2, 1, workload, model) if place.num_workers > 1 else 0.0
-        step = compute.gradient + compute.update + copying
-        seconds, sent = cost_terms.native_all_reduce(place, workload.num_parameters, workload)
+        copy_seconds = cost_terms.memory_passes_time(
+            placement, 4, 2 * len(workload.parameters), workload, compute_model
+        )
+        # Scaling runs between two all-reduces, so it hides no communication.
+        scale_seconds = (
+            cost_terms.memory_passes_time(placement, 2, 1, workload, compute_model)
+            if placement.num_workers > 1
+            else 0.0
+        )
+        step = compute.forward_backward + compute.update + copy_seconds
+        seconds, sent = cost_terms.backend_all_reduce_cost(placement, workload.num_parameters, workload)
         exposed = max(0.0, seconds - step)
         return Cost(
-            compute=step + weighing,
+            compute=step + scale_seconds,
             exposed_communication=exposed,
             hidden_communication=seconds - exposed,
             sent=sent,
@@ -75,27 +83,27 @@ class PipeSGD(Strategy):
         )
 
 
-class _PipeSGD(Attachment):
-    """Attributes: owns_step, as the last sum is applied after the loop, when no hook may see it."""
+class _PipeSGDHooks(StepHooks):
+    """Step hooks for PipeSGD. They own the step, since the final update must bypass optimizer hooks."""
 
     owns_step = True
 
-    def __init__(self, ctx: Context, loop: Loop) -> None:
+    def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
         if loop.skip_unused:
             raise StrategyError("pipe_sgd gives parameters that no rank used a gradient of zero; leave out skip_unused")
-        self._loop, self._parameters = loop, trainable(loop.model)
-        self._sent, self._next = FlatSum(ctx, self._parameters), FlatSum(ctx, self._parameters)
+        self._loop, self._parameters = loop, trainable_parameters(loop.model)
+        self._sent, self._next = FlatAllReduce(ctx, self._parameters), FlatAllReduce(ctx, self._parameters)
         self._in_flight = False
 
-    def gradients_ready(self) -> None:
+    def after_backward(self) -> None:
         self._next.pack_gradients()
         self._sent.wait()
-        self._next.start(self._loop.share(), self._next.pack_gradients)
-        self._arrive()
+        self._next.start(self._loop.batch_weight(), self._next.pack_gradients)
+        self._install_gradients()
         self._sent, self._next, self._in_flight = self._next, self._sent, True
 
-    def _arrive(self) -> None:
-        """What has been summed becomes the gradients; before the first sum there are none."""
+    def _install_gradients(self) -> None:
+        """Set `.grad` to the previous step's all-reduced gradients, or to None in the first step."""
         if self._in_flight:
             self._sent.unpack_gradients()
         else:
@@ -103,10 +111,10 @@ class _PipeSGD(Attachment):
                 parameter.grad = None
 
     def finish(self) -> None:
-        """Apply what is in flight."""
+        """Wait for the last all-reduce and apply its gradients."""
         if self._in_flight:
             self._sent.wait()
-            self._arrive()
+            self._install_gradients()
             self._in_flight = False
             self._loop.optimizer.step()
 
@@ -117,4 +125,4 @@ class _PipeSGD(Attachment):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._in_flight = state["sum"] is not None
         if self._in_flight:
-            self._sent.fill(state["sum"])
+            self._sent.copy_from(state["sum"])

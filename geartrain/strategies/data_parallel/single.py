@@ -1,4 +1,4 @@
-"""Single: one process, plain SGD, nothing on the wire."""
+"""Single: plain training in one process, without communication."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies import papers
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     Context,
     Count,
-    Loop,
-    Needs,
+    NoOpHooks,
+    Requirements,
     Roles,
+    StepHooks,
     Strategy,
     StrategyError,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Single(Strategy):
-    """One process trains alone.
+    """Trains in a single process.
 
         w <- w - lr * g(w)        with the task's optimizer in place of the plain rule
 
     Args:
-        accumulate: forwards and backwards of a step, each on a part of the samples, whose gradients are added up; for
-            less memory. In your own loop `attach(accumulate=...)` sets it.
+        num_microbatches: number of gradient accumulation steps, each on a part of the batch; saves memory. In your own
+            loop, set it with `attach(num_microbatches=...)`.
 
-    Costs nothing on the wire: cycle = t_f + t_b + t_u.
+    Costs no communication: cycle = t_f + t_b + t_u.
 
     Use it as the reference for all other strategies. It runs with one worker only, because several would train separate
     models.
@@ -45,36 +45,42 @@ class Single(Strategy):
 
     name = "single"
     paper = papers.PS_P2P_RING
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
 
     num_microbatches: Count = 1
 
     def roles(self, num_workers: int) -> Roles:
-        _check_alone(num_workers)
+        _require_single_worker(num_workers)
         return Roles()
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(ctx, task, self.attach, passes=self.num_microbatches if self.num_microbatches > 1 else None)
+        return TaskWorker(
+            ctx, task, self.attach, num_microbatches=self.num_microbatches if self.num_microbatches > 1 else None
+        )
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        _check_alone(ctx.num_workers)
-        return Alone()
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        _require_single_worker(ctx.num_workers)
+        return NoOpHooks()
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        _check_alone(place.num_workers)
-        passes = cost_terms.in_passes(place, batch, self.num_microbatches)
-        compute = cost_terms.slowest(workload, place, batch, model, buckets=False, dealt=passes[-1][1])
-        earlier = cost_terms.earlier_passes(workload, place, passes, model)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        _require_single_worker(placement.num_workers)
+        microbatches = cost_terms.split_microbatches(placement, batch, self.num_microbatches)
+        compute = cost_terms.slowest_worker_compute(
+            workload, placement, batch, compute_model, buckets=False, batch_sizes=microbatches[-1][1]
+        )
+        accumulation_seconds = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
         return Cost(
-            compute=earlier + compute.gradient + compute.update,
-            sent=(Traffic(),) * place.num_ranks,
+            compute=accumulation_seconds + compute.forward_backward + compute.update,
+            sent=(Traffic(),) * placement.num_ranks,
             memory=cost_terms.worker_memory(
-                workload, max(passes[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
+                workload, max(microbatches[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
             ),
         )
 
 
-def _check_alone(num_workers: int) -> None:
+def _require_single_worker(num_workers: int) -> None:
     if num_workers != 1:
         raise StrategyError(
             f"single trains in one process, not in {num_workers}: they would train separately.\n  use synchronous"

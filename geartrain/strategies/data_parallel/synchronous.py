@@ -1,4 +1,4 @@
-"""Synchronous: bucketed all-reduce of gradients, beside backward."""
+"""Synchronous: bucketed all-reduce of gradients, overlapped with backward."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload, summed
-from geartrain.distributed.exchange.grad_reduce import gradient_sum
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload, sum_traffic
+from geartrain.distributed.exchange.grad_reduce import make_grad_reducer
 from geartrain.strategies import papers
 from geartrain.training.authoring import (
-    Attachment,
     BucketExchange,
     Context,
     Count,
     Equivalence,
-    Loop,
-    Needs,
+    Requirements,
     Size,
+    StepHooks,
     Strategy,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
-    exchanged,
+    bucketed_hooks,
 )
-from geartrain.training.core.buckets import Layout
+from geartrain.training.core.buckets import BucketLayout
 
-Exchange = Literal["native", "ring", "halving_doubling", "tree", "hierarchical"]
+AllReduceAlgorithm = Literal["native", "ring", "halving_doubling", "tree", "hierarchical"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,12 +48,12 @@ class Synchronous(Strategy):
         exchange: "native": the backend's all-reduce. The others are geartrain's own, in sends and receives, the same on
             every engine: "ring"; "halving_doubling" and "tree" for small buckets; "hierarchical" for nodes with several
             workers. Only the ring is in the paper.
-        accumulate: forwards and backwards of a step, each on a part of a worker's samples, whose gradients are added up
-            before they are exchanged; for less memory. In your own loop `attach(accumulate=...)` sets it.
+        num_microbatches: number of gradient accumulation steps before the exchange, each on a part of the worker's
+            batch; saves memory. In your own loop, set it with `attach(num_microbatches=...)`.
 
-    Costs, per worker and step, for M bytes of gradients on W workers: ring 2 M (W - 1)/W bytes in 2 (W - 1) messages
-    per bucket, uneven chunks counted exactly; the others as `geartrain.distributed.collectives` says; native what the backend's
-    algorithm for that size sends. One extra copy of the gradients.
+    Costs, per worker and step, for M bytes of gradients on W workers: the ring sends 2 M (W - 1)/W bytes in 2 (W - 1)
+    messages per bucket, with uneven chunks counted exactly. See `geartrain.distributed.collectives` for the other
+    algorithms; "native" uses the backend's algorithm for the bucket size. Memory: one extra copy of the gradients.
 
         T_ring(M) = 2 (W - 1) alpha + 2 (W - 1)/W M/B + (W - 1)/W M gamma
         cycle     = max(t_f + t_b, end of the last bucket) + t_u,   buckets one after another from when each is ready
@@ -69,54 +69,60 @@ class Synchronous(Strategy):
 
     name = "synchronous"
     paper = papers.PS_P2P_RING
-    needs = Needs(lanes=True, attachable=True)
+    requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"
-    searched = {
+    search_space = {
         "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB", "200MiB"),
         "exchange": ("native", "ring", "hierarchical", "halving_doubling", "tree"),
     }
 
     overlap: bool = True
     bucket_size: Size | None = 25 * 2**20
-    exchange: Exchange = "native"
+    exchange: AllReduceAlgorithm = "native"
     num_microbatches: Count = 1
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(ctx, task, self.attach, passes=self.num_microbatches if self.num_microbatches > 1 else None)
+        return TaskWorker(
+            ctx, task, self.attach, num_microbatches=self.num_microbatches if self.num_microbatches > 1 else None
+        )
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        def make(layouts: Sequence[Layout]) -> BucketExchange:
-            return gradient_sum(ctx, self.exchange, overlap=self.overlap)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        def make_exchange(layouts: Sequence[BucketLayout]) -> BucketExchange:
+            return make_grad_reducer(ctx, self.exchange, overlap=self.overlap)
 
-        return exchanged(ctx, loop, make, bucket_size=self.bucket_size, overlap=self.overlap)
+        return bucketed_hooks(ctx, loop, make_exchange, bucket_size=self.bucket_size, overlap=self.overlap)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
             Equivalence(Synchronous(bucket_size=None, overlap=False), "equals", Synchronous()),
             *(
                 Equivalence(Synchronous(exchange=exchange), "equals", Synchronous())
-                for exchange in get_args(Exchange)[1:]
+                for exchange in get_args(AllReduceAlgorithm)[1:]
             ),
             Equivalence(Synchronous(exchange="ring", overlap=False), "equals", Synchronous()),
             Equivalence(Synchronous(num_microbatches=2), "close", Synchronous()),
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        passes = cost_terms.in_passes(place, batch, self.num_microbatches)
-        compute = cost_terms.slowest(workload, place, batch, model, dealt=passes[-1][1])
-        earlier = cost_terms.earlier_passes(workload, place, passes, model)
-        groups, numels = cost_terms.buckets(workload, self.bucket_size)
-        parts = [self._bucket_cost(numel, workload, place, model) for numel in numels]
-        seconds = [part[0] for part in parts]
-        exposed = cost_terms.exposed_time(compute, workload, groups, seconds, overlap=self.overlap)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        microbatches = cost_terms.split_microbatches(placement, batch, self.num_microbatches)
+        compute = cost_terms.slowest_worker_compute(
+            workload, placement, batch, compute_model, batch_sizes=microbatches[-1][1]
+        )
+        accumulation_seconds = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
+        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        bucket_costs = [self._bucket_cost(numel, workload, placement, compute_model) for numel in numels]
+        seconds = [bucket_cost[0] for bucket_cost in bucket_costs]
+        exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
         return Cost(
-            compute=earlier + compute.gradient + compute.update,
+            compute=accumulation_seconds + compute.forward_backward + compute.update,
             exposed_communication=exposed,
             hidden_communication=sum(seconds) - exposed,
-            sent=summed((traffic for _, traffic in parts), place.num_ranks),
+            sent=sum_traffic((traffic for _, traffic in bucket_costs), placement.num_ranks),
             memory=cost_terms.worker_memory(
                 workload,
-                max(passes[0][1]),
+                max(microbatches[0][1]),
                 gradients="kept" if self.overlap or self.num_microbatches > 1 else "moved",
                 added=workload.gradient_bytes if self.num_microbatches > 1 else 0,
             ),
@@ -126,10 +132,10 @@ class Synchronous(Strategy):
     def _bucket_cost(
         self, numel: int, workload: Workload, place: Placement, model: ComputeModel
     ) -> tuple[float, Sequence[Traffic]]:
-        """Seconds of one bucket's all-reduce, and what each rank sends in it."""
+        """Return the seconds and per-rank traffic of one bucket's all-reduce."""
         if self.exchange != "native":
-            return cost_terms.own_collective(place, "all_reduce", self.exchange, numel, workload, model)
-        return cost_terms.native_all_reduce(place, numel, workload)
+            return cost_terms.p2p_collective_cost(place, "all_reduce", self.exchange, numel, workload, model)
+        return cost_terms.backend_all_reduce_cost(place, numel, workload)
 
 
 DDP = Synchronous

@@ -1,23 +1,24 @@
-"""DPSGD: every learner averages its model with its neighbours' and applies its own gradient; nobody sees them all.
+"""D-PSGD: each worker averages its model with its neighbours' and applies its own gradient.
 
     combine then adapt   x_i(k+1) = sum_j T_ji x_j(k) - lr * g_i(x_i(k))          X <- X T - lr G(X): D-PSGD
-                         models travel while gradients are computed
+                         models are sent while gradients are computed
     adapt then combine   x_i(k+1) = sum_j T_ji (x_j(k) - lr * g_j(x_j(k)))        X <- (X - lr G(X)) T: cannot overlap
-    answer               the mean of all models, by one all-reduce at the end
+    result               the mean of all models, by one all-reduce at the end
 
-T is the mixing matrix of a graph, see `geartrain.distributed.averaging.mixing`. Delay-by-one is the uniform graph, combine then
+T is the mixing matrix of a graph, see `geartrain.distributed.averaging.mixing`. Delay-by-one is the uniform graph,
+combine then
 adapt:
 
-    x_i(k+1) = mean_j x_j(k) - lr * g_i(x_i(k))           an all-reduce of *models* beside the gradient
+    x_i(k+1) = mean_j x_j(k) - lr * g_i(x_i(k))           an all-reduce of *models*, overlapped with compute
 
-so that others' gradients are exactly one step old. Hierarchical: the workers of a node are one learner.
+so the other workers' gradients are exactly one step old. In the hierarchical variant, the workers of a node form one
+replica group:
 
-    g = sum over the node of g_i (all-reduce);  node leaders exchange x;  x is handed out in the node (broadcast)
+    g = sum over the node of g_i (all-reduce);  node leaders exchange x;  x is broadcast within the node
 
-Differs from the paper: the ring's order is drawn from (seed, step) and the formula of delay-by-one is the one above,
-both chosen, as the text was not read; lr * g_i is the task's optimizer, whose momentum stays local; what it makes of
-the weights themselves (weight decay) it makes of the combined model; statistics in buffers (batch norm) stay local and
-are averaged at the end.
+Differs from the paper: its text was not read, so drawing the ring order from (seed, step) and the delay-by-one formula
+are our choices. lr * g_i stands for the task's optimizer, whose momentum stays local. Weight decay applies to the
+combined model. Buffers (batch norm) stay local and are averaged at the end.
 """
 
 from __future__ import annotations
@@ -36,36 +37,36 @@ from geartrain.distributed.averaging import mixing
 from geartrain.distributed.averaging.model_average import FlatTensors
 from geartrain.distributed.averaging.replica_groups import (
     ReplicaGroup,
-    buffers_of,
-    collective_cost,
-    distance,
-    replica_groups_of,
+    assign_replica_groups,
+    float_buffers,
+    grouped_collective_cost,
+    l2_distance,
 )
-from geartrain.distributed.collectives.messages import post_exchange, wait_all
-from geartrain.distributed.collectives.survivors import mean
+from geartrain.distributed.collectives.p2p import post_exchange, wait_all
+from geartrain.distributed.collectives.survivors import average_over_survivors
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     BucketExchange,
     Context,
     Equivalence,
-    GradientAttachment,
-    Loop,
-    Needs,
+    GradientSyncHooks,
+    NoOpHooks,
+    Requirements,
+    StepHooks,
     Strategy,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
 )
-from geartrain.training.core.buckets import Layout, bucket_layouts, flat_parameters, trainable
+from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class DPSGD(Strategy):
-    """Decentralised parallel SGD: models are averaged over a graph, in step.
+    """Decentralised parallel SGD: models are averaged synchronously over a graph.
 
         x_i <- sum_j T_ji x_j - lr * g_i(x_i)        combine then adapt
         x_i <- sum_j T_ji (x_j - lr * g_j(x_j))      adapt then combine
@@ -80,10 +81,11 @@ class DPSGD(Strategy):
         consensus_every: write ||x_i - mean x|| into the step's record after every so many steps; 0: never. It costs an
             all-reduce of the models, which is counted.
 
-    Costs, per step, for S bytes of a model, n learners: a learner sends S to each neighbour, 2 S on a ring for n > 2,
-    ceil(log2 n) S on the exponential graph; uniform: an all-reduce of S. Memory: the model again for each neighbour.
+    Costs, per step, for a model of S bytes and n workers: a worker sends S to each neighbour, which is 2 S on a ring
+    with n > 2 and ceil(log2 n) S on the exponential graph; uniform: an all-reduce of S. Memory: one copy of the model
+    per neighbour.
 
-        T = max(t_grad, alpha + deg S/B) + t_apply       combine then adapt, deg messages sharing the learner's wire
+        T = max(t_grad, alpha + deg S/B) + t_apply       combine then adapt, deg messages sharing the worker's link
         T = t_grad + alpha + deg S/B + t_apply           adapt then combine
         T = max(t_grad, t_allreduce(S)) + t_apply        delay-by-one
 
@@ -100,7 +102,7 @@ class DPSGD(Strategy):
     name = "dpsgd"
     paper = papers.AD_PSGD_SPECTRAL
     effect = "gossip"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
     on_resize = "own"
 
     graph: mixing.Graph = "ring"
@@ -109,23 +111,30 @@ class DPSGD(Strategy):
     consensus_every: int = 0
 
     @property
-    def cycle(self) -> int:
+    def cycle_steps(self) -> int:
         return self.consensus_every or 1
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        learner = ReplicaGroup(ctx, hierarchical=self.hierarchical)
-        return TaskWorker(ctx, task, partial(_DPSGD, self, learner), lambda batches: learner.share_of(batches.take()))
+        replica_group = ReplicaGroup(ctx, hierarchical=self.hierarchical)
+        return TaskWorker(
+            ctx,
+            task,
+            partial(_DPSGDHooks, self, replica_group),
+            lambda batches: replica_group.reweight_batch(batches.take()),
+        )
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if ctx.num_workers == 1:
-            return Alone()
-        learner = ReplicaGroup(ctx, hierarchical=self.hierarchical)
-        return _InLoop(self, learner, ctx, replace(loop, share=lambda: loop.share() * learner.count))
+            return NoOpHooks()
+        replica_group = ReplicaGroup(ctx, hierarchical=self.hierarchical)
+        return _AttachedDPSGDHooks(
+            self, replica_group, ctx, replace(loop, batch_weight=lambda: loop.batch_weight() * replica_group.count)
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         uniform = DPSGD(graph="uniform", order="adapt_then_combine")
         return (
-            Equivalence(uniform, "close", Synchronous(), linear=True),
+            Equivalence(uniform, "close", Synchronous(), needs_linear_optimizer=True),
             Equivalence(DPSGD(graph="uniform"), "equals", DPSGD(), num_workers=2),
             Equivalence(DPSGD(graph="random_ring"), "equals", DPSGD(), num_workers=2),
             Equivalence(DPSGD(graph="exponential"), "equals", DPSGD(), num_workers=2),
@@ -133,98 +142,118 @@ class DPSGD(Strategy):
 
     # --- cost -------------------------------------------------------------------------------------------------------
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        learners = replica_groups_of(place.nodes[: place.num_workers], hierarchical=self.hierarchical)
-        leaders = [members[0] for members in learners]
-        compute = cost_terms.slowest(workload, place, batch, model)
-        sent = [Traffic()] * place.num_ranks
-        summing = collective_cost("all_reduce", place, workload, learners, sent)
-        handing = collective_cost("broadcast", place, workload, learners, sent)
-        mixed, passes, copies = self._mixing_cost(place, workload, leaders, sent)
-        measured = [Traffic()] * place.num_ranks
-        measuring = collective_cost("all_reduce", place, workload, [leaders], measured) if self.consensus_every else 0.0
-        sent = [one + more.per(self.cycle) for one, more in zip(sent, measured, strict=True)]
-        beside = compute.gradient + summing if self.order == "combine_then_adapt" else 0.0
-        hidden = min(mixed, beside)
-        combining = cost_terms.passes_time(place, *passes, workload, model) if passes[0] else 0.0
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        replica_groups = assign_replica_groups(placement.nodes[: placement.num_workers], hierarchical=self.hierarchical)
+        leaders = [members[0] for members in replica_groups]
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        sent = [Traffic()] * placement.num_ranks
+        reduce_seconds = grouped_collective_cost("all_reduce", placement, workload, replica_groups, sent)
+        broadcast_seconds = grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
+        mixing_seconds, passes, copies = self._mixing_cost(placement, workload, leaders, sent)
+        consensus_traffic = [Traffic()] * placement.num_ranks
+        consensus_seconds = (
+            grouped_collective_cost("all_reduce", placement, workload, [leaders], consensus_traffic)
+            if self.consensus_every
+            else 0.0
+        )
+        sent = [
+            traffic + extra.amortized(self.cycle_steps) for traffic, extra in zip(sent, consensus_traffic, strict=True)
+        ]
+        overlap_window = compute.forward_backward + reduce_seconds if self.order == "combine_then_adapt" else 0.0
+        hidden = min(mixing_seconds, overlap_window)
+        combine_seconds = (
+            cost_terms.memory_passes_time(placement, *passes, workload, compute_model) if passes[0] else 0.0
+        )
         return Cost(
-            compute=compute.gradient + combining + compute.update,
-            exposed_communication=summing + mixed - hidden + handing + measuring / self.cycle,
+            compute=compute.forward_backward + combine_seconds + compute.update,
+            exposed_communication=reduce_seconds
+            + mixing_seconds
+            - hidden
+            + broadcast_seconds
+            + consensus_seconds / self.cycle_steps,
             hidden_communication=hidden,
             sent=tuple(sent),
             memory=cost_terms.worker_memory(
                 workload,
                 compute.samples,
                 gradients="moved",
-                afterwards=workload.gradient_bytes if self.consensus_every else 0,
+                post_backward_temporaries=workload.gradient_bytes if self.consensus_every else 0,
                 received=copies * workload.gradient_bytes,
             ),
-            notes=(mixing.told(self.graph, len(leaders)), *self._remarks()),
+            notes=(mixing.describe_mixing(self.graph, len(leaders)), *self._cost_notes()),
         )
 
     def _mixing_cost(
         self, place: Placement, workload: Workload, leaders: Sequence[int], sent: list[Traffic]
     ) -> tuple[float, tuple[int, int], int]:
-        """Seconds of the exchange; passes over the model and kernels of combining; copies of the model."""
+        """Return (exchange seconds, (memory passes, kernels) of the averaging, extra model copies)."""
         if len(leaders) == 1:
             return 0.0, (0, 0), 0
         if self.graph == "uniform":
-            return collective_cost("all_reduce", place, workload, [leaders], sent), (4, 2), 1
-        received = mixing.sources(self.graph, len(leaders))
+            return grouped_collective_cost("all_reduce", place, workload, [leaders], sent), (4, 2), 1
+        received = mixing.in_neighbors(self.graph, len(leaders))
         degree, nbytes = max(map(len, received)), workload.gradient_bytes
-        for leader, those in zip(leaders, mixing.targets(received), strict=True):
-            sent[leader] += Traffic(nbytes=len(those) * nbytes, messages=len(those))
-        flows = [(leaders[j], leaders[i], nbytes) for i, those in enumerate(received) for j in those]
+        for leader, peers in zip(leaders, mixing.out_neighbors(received), strict=True):
+            sent[leader] += Traffic(nbytes=len(peers) * nbytes, messages=len(peers))
+        flows = [(leaders[j], leaders[i], nbytes) for i, peers in enumerate(received) for j in peers]
         return cost_terms.transfer_time(place, flows), (2 + 3 * degree, 1 + degree), degree
 
-    def _remarks(self) -> Sequence[str]:
-        remarks = []
+    def _cost_notes(self) -> Sequence[str]:
+        notes = []
         if self.graph == "random_ring":
-            remarks.append("the time is that of the drawn order of step 0 where learners' links differ")
+            notes.append("the time is that of the drawn order of step 0 where learners' links differ")
         if self.consensus_every:
-            remarks.append(f"the mean over {self.consensus_every} steps, of which one measures the consensus distance")
-        return remarks
+            notes.append(f"the mean over {self.consensus_every} steps, of which one measures the consensus distance")
+        return notes
 
 
-class _Neighbours:
-    """Models to and from the neighbours of a graph; the learner's own is only read until `combine`."""
+class _NeighbourMixer:
+    """Exchanges models with graph neighbours. The local model is not modified until `combine`."""
 
-    def __init__(self, strategy: DPSGD, seed: int, learner: ReplicaGroup, flats: Sequence[Tensor]) -> None:
-        self._graph, self._seed, self._learner, self._flats = strategy.graph, seed, learner, flats
-        degree = len(mixing.sources(self._graph, learner.count)[learner.index])
-        self._room = [[torch.empty_like(flat) for flat in flats] for _ in range(degree)]
+    def __init__(self, strategy: DPSGD, seed: int, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
+        self._graph, self._seed, self._replica_group, self._flats = strategy.graph, seed, replica_group, flats
+        degree = len(mixing.in_neighbors(self._graph, replica_group.count)[replica_group.index])
+        self._recv_buffers = [[torch.empty_like(flat) for flat in flats] for _ in range(degree)]
         self._works: list[dist.Work] = []
 
     def start(self, step: int) -> None:
-        learner, group = self._learner, self._learner.leaders
+        replica_group, group = self._replica_group, self._replica_group.leaders
         assert group is not None, "only leaders exchange"
-        received = mixing.sources(self._graph, learner.count, self._seed, step)
-        incoming = [(p, source) for source, room in zip(received[learner.index], self._room, strict=True) for p in room]
-        outgoing = [(flat, target) for target in mixing.targets(received)[learner.index] for flat in self._flats]
+        received = mixing.in_neighbors(self._graph, replica_group.count, self._seed, step)
+        incoming = [
+            (p, source)
+            for source, buffers in zip(received[replica_group.index], self._recv_buffers, strict=True)
+            for p in buffers
+        ]
+        outgoing = [
+            (flat, target) for target in mixing.out_neighbors(received)[replica_group.index] for flat in self._flats
+        ]
         self._works = post_exchange(incoming, outgoing, group)
 
     def combine(self) -> None:
         wait_all(self._works)
         self._works.clear()
-        weight = 1 / (len(self._room) + 1)
-        for flat, *others in zip(self._flats, *self._room, strict=True):
+        weight = 1 / (len(self._recv_buffers) + 1)
+        for flat, *others in zip(self._flats, *self._recv_buffers, strict=True):
             flat.mul_(weight)
             for other in others:
                 flat.add_(other, alpha=weight)
 
 
-class _Everybody:
-    """The uniform graph: an all-reduce of a copy, so that the model can be used meanwhile."""
+class _AllReduceMixer:
+    """Averages over all workers by all-reducing a copy, so that the model stays usable meanwhile."""
 
-    def __init__(self, learner: ReplicaGroup, flats: Sequence[Tensor]) -> None:
-        self._learner, self._flats = learner, flats
+    def __init__(self, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
+        self._replica_group, self._flats = replica_group, flats
         self._copies = [torch.empty_like(flat) for flat in flats]
         self._works: list[dist.Work] = []
 
     def start(self, step: int) -> None:
         for flat, copy in zip(self._flats, self._copies, strict=True):
             copy.copy_(flat)
-            work = dist.all_reduce(copy, group=self._learner.leaders, async_op=True)
+            work = dist.all_reduce(copy, group=self._replica_group.leaders, async_op=True)
             assert work is not None, "every leader is in the group"
             self._works.append(work)
 
@@ -232,107 +261,107 @@ class _Everybody:
         wait_all(self._works)
         self._works.clear()
         for flat, copy in zip(self._flats, self._copies, strict=True):
-            torch.mul(copy, 1 / self._learner.count, out=flat)
+            torch.mul(copy, 1 / self._replica_group.count, out=flat)
 
 
-class _DPSGD(GradientAttachment):
-    """The gradients that it leaves are those of the learner."""
+class _DPSGDHooks(GradientSyncHooks):
+    """Step hooks for D-PSGD. Gradients are summed only within the replica group."""
 
     owns_step = True
     saved = ("_step",)
 
-    def __init__(self, strategy: DPSGD, learner: ReplicaGroup, ctx: Context, loop: Loop) -> None:
-        self._strategy, self._learner, self._ctx, self._model = strategy, learner, ctx, loop.model
-        layouts = bucket_layouts(trainable(loop.model), None)
+    def __init__(self, strategy: DPSGD, replica_group: ReplicaGroup, ctx: Context, loop: TrainingLoop) -> None:
+        self._strategy, self._replica_group, self._ctx, self._model = strategy, replica_group, ctx, loop.model
+        layouts = bucket_layouts(trainable_parameters(loop.model), None)
         self._flats = self._flat_model(loop, layouts)
         super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=False)
         self._overlaps = strategy.order == "combine_then_adapt"
         self._step = 0
-        self._mixing: _Neighbours | _Everybody | None = None
-        if learner.leads and learner.count > 1:
-            everybody = strategy.graph == "uniform"
-            made = (learner, self._flats)
-            self._mixing = _Everybody(*made) if everybody else _Neighbours(strategy, ctx.seed, *made)
+        self._mixer: _NeighbourMixer | _AllReduceMixer | None = None
+        if replica_group.is_leader and replica_group.count > 1:
+            is_uniform = strategy.graph == "uniform"
+            args = (replica_group, self._flats)
+            self._mixer = _AllReduceMixer(*args) if is_uniform else _NeighbourMixer(strategy, ctx.seed, *args)
 
-    def _flat_model(self, loop: Loop, layouts: Sequence[Layout]) -> list[Tensor]:
-        """The learner's model, to be sent and changed in place."""
-        return [flat_parameters(layout) for layout in layouts]
+    def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
+        """Return the model as flat tensors that are sent and modified in place."""
+        return [flatten_parameters(layout) for layout in layouts]
 
-    def step_begins(self) -> None:
+    def before_forward(self) -> None:
         if self._overlaps:
             self._send()
 
-    def gradients_ready(self) -> None:
-        super().gradients_ready()
-        self._learner.sum(self._buckets.flats)
+    def after_backward(self) -> None:
+        super().after_backward()
+        self._replica_group.all_reduce(self._buckets.flat_buffers)
 
-    def step(self, take: Callable[[], Any]) -> None:
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
         if self._overlaps:
             self._combine()
-            take()
+            optimizer_step()
         else:
-            take()
+            optimizer_step()
             self._send()
             self._combine()
         self._step += 1
 
     def _send(self) -> None:
-        if self._mixing is not None:
-            self._mixing.start(self._step)
+        if self._mixer is not None:
+            self._mixer.start(self._step)
 
     def _combine(self) -> None:
         with torch.no_grad():
-            if self._mixing is not None:
-                self._mixing.combine()
-            self._learner.hand_out(self._flats)
+            if self._mixer is not None:
+                self._mixer.combine()
+            self._replica_group.broadcast(self._flats)
 
-    def record(self) -> Mapping[str, float]:
-        """Now and then this learner's distance from the mean of all, on its leader."""
-        every, group = self._strategy.consensus_every, self._learner.leaders
+    def step_metrics(self) -> Mapping[str, float]:
+        """Return the distance to the mean model, on group leaders and every `consensus_every` steps."""
+        every, group = self._strategy.consensus_every, self._replica_group.leaders
         if not every or self._step % every or group is None:
             return {}
         with torch.no_grad():
             center = [flat.clone() for flat in self._flats]
-            mean(center, group, range(self._learner.count))
-        return {} if self._ctx.meta else {"consensus_distance": distance(self._flats, center)}
+            average_over_survivors(center, group, range(self._replica_group.count))
+        return {} if self._ctx.meta else {"consensus_distance": l2_distance(self._flats, center)}
 
     def finish(self) -> None:
-        """The answer: the mean of all models."""
-        tensors = [*self._flats, *buffers_of(self._model)]
-        if self._learner.leaders is not None and self._learner.count > 1:
+        """Replace the model with the mean of all models."""
+        tensors = [*self._flats, *float_buffers(self._model)]
+        if self._replica_group.leaders is not None and self._replica_group.count > 1:
             with torch.no_grad():
-                mean(tensors, self._learner.leaders, range(self._learner.count))
-        self._learner.hand_out(tensors)
+                average_over_survivors(tensors, self._replica_group.leaders, range(self._replica_group.count))
+        self._replica_group.broadcast(tensors)
 
 
-class _InLoop(_DPSGD):
-    """In a loop of the user's, whose parameters stay where they are: models travel as copies.
+class _AttachedDPSGDHooks(_DPSGDHooks):
+    """D-PSGD hooks for a user's loop. They send copies, leaving the parameter storage unchanged.
 
-    Such a loop does not say when a step begins; its first gradient does.
+    Such a loop does not announce the start of a step, so the first gradient marks it.
     """
 
-    sums_gradients = False  # each learner goes on from a model of its own
+    sums_gradients = False  # each replica group has its own model
 
-    def _flat_model(self, loop: Loop, layouts: Sequence[Layout]) -> list[Tensor]:
-        self._copy, self._sent = FlatTensors(trainable(loop.model)), False
+    def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
+        self._copy, self._sent = FlatTensors(trainable_parameters(loop.model)), False
         return self._copy.flats
 
-    def arrived(self, parameter: nn.Parameter, *, last: bool) -> None:
-        self.step_begins()
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        self.before_forward()
 
-    def gradients_ready(self) -> None:
-        self.step_begins()
-        super().gradients_ready()
+    def after_backward(self) -> None:
+        self.before_forward()
+        super().after_backward()
 
-    def step(self, take: Callable[[], Any]) -> None:
-        self.step_begins()  # a loop may step before its first backward
-        super().step(take)
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        self.before_forward()  # a loop may step before its first backward
+        super().step(optimizer_step)
         self._sent = False
 
-    def step_begins(self) -> None:
+    def before_forward(self) -> None:
         if not self._sent:
             self._sent = True
-            super().step_begins()
+            super().before_forward()
 
     def _send(self) -> None:
         self._copy.pack_parameters()
@@ -342,10 +371,10 @@ class _InLoop(_DPSGD):
         super()._combine()
         self._copy.unpack_parameters()
 
-    def record(self) -> Mapping[str, float]:
+    def step_metrics(self) -> Mapping[str, float]:
         if self._strategy.consensus_every:
             self._copy.pack_parameters()
-        return super().record()
+        return super().step_metrics()
 
     def finish(self) -> None:
         self._copy.pack_parameters()

@@ -5,36 +5,37 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from geartrain.distributed.averaging.periodic import Averaging, Merge, ModelAveraging
-from geartrain.distributed.exchange.schedule import Every
+from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
+from geartrain.distributed.exchange.schedule import PeriodicSchedule
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.cocod_sgd import CoCoDSGD
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.authoring import Attachment, Context, Equivalence, Loop, Range, StrategyError
+from geartrain.training.authoring import Context, Equivalence, Range, StepHooks, StrategyError, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
 class DaSGD(ModelAveraging):
-    """Local SGD whose averages travel during the next `delay` steps.
+    """Local SGD whose model averaging overlaps with the next `delay` steps.
 
         w_i(t+1) = w_i(t) - lr * g_i(t)                          every step, with the task's optimizer
         at t = m * period:          w_avg <- sum_j p_j * w_j(t)  begins, not waited for
-        at t = m * period + delay:  w_i <- kept * w_i + (1 - kept) * w_avg                            merge=blend
-                                    w_i <- w_i + (1 - kept) * (w_avg - w_i(m * period))               merge=displacement
+        at t = m * period + delay:  w_i <- a * w_i + (1 - a) * w_avg                         merge=blend
+                                    w_i <- w_i + (1 - a) * (w_avg - w_i(m * period))         merge=displacement
 
-        mean after a blend = kept * mean before + (1 - kept) * w_avg: of the progress of the hidden steps a share of
-        1 - kept is discarded; a displacement keeps all of it.
+    Here a is `local_weight`. After a blend, the mean model is a * (mean before) + (1 - a) * w_avg, so a fraction 1 - a
+    of the progress of the overlapped steps is lost. A displacement keeps all of it.
 
-    Differs from the paper: workers weigh in the average by their samples, which is the same where all take as many;
-    with a delay of 0 all workers are merged, where the authors' code merges the last one only; merge=displacement is no
-    part of it; after the last step the models are averaged once more.
+    Differs from the paper: workers are weighted by their sample counts, which is equivalent for equal batches; with a
+    delay of 0 all workers are merged, while the authors' code merges only the last one; merge=displacement is our
+    addition; after the last step the models are averaged once more.
 
     Args:
         period: steps between two averages, 1 or more; 4 in the authors' script.
         delay: steps between the start of an average and its use, 0 to `period`; 1 in the authors' script.
-        kept: weight of the worker's own model when it is merged with the average, 0 to 1; 0.25 in the authors' script.
+        local_weight: weight of the worker's own model when it is merged with the average, 0 to 1; 0.25 in the authors'
+            script.
         merge: "blend" as in the paper; "displacement" adds the change that averaging made, so that no progress is lost;
             for comparison.
 
@@ -43,10 +44,10 @@ class DaSGD(ModelAveraging):
 
         round = period * t_c + max(0, A - delay * t_c),    t_c a step, A the all-reduce
 
-    Use it on a slow network, with delay = ceil(A / t_c), which hides the whole all-reduce. A blend loses a share of 1 -
-    kept of the progress of the last `delay` steps: keep delay / period small, or raise the learning rate. Batch-norm
-    statistics and the optimizer's state stay local to each worker. All workers must take the same number of steps. A
-    single worker blends with its own older model.
+    Use it on a slow network, with delay = ceil(A / t_c), which hides the whole all-reduce. A blend loses a fraction 1 -
+    `local_weight` of the progress of the last `delay` steps: keep delay / period small, or raise the learning rate.
+    Batch-norm statistics and the optimizer's state stay local to each worker. All workers must take the same number of
+    steps. A single worker blends with its own older model.
 
     Example:
         >>> str(DaSGD(period=8, delay=2))
@@ -55,7 +56,7 @@ class DaSGD(ModelAveraging):
 
     name = "dasgd"
     paper = papers.DASGD
-    plain_alone = False
+    matches_single_process = False
 
     delay: int = 1
     local_weight: Annotated[float, Range(0, 1)] = 0.25
@@ -69,16 +70,18 @@ class DaSGD(ModelAveraging):
                 "  give a delay from 0 to the period"
             )
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return _DaSGD(self, ctx, loop)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return _DaSGDHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        whole = DaSGD(period=5, delay=5, local_weight=0.0, merge="displacement")
+        fully_delayed = DaSGD(period=5, delay=5, local_weight=0.0, merge="displacement")
         return (
-            Equivalence(DaSGD(period=1, delay=0, local_weight=0.0), "close", Synchronous(), linear=True),
+            Equivalence(
+                DaSGD(period=1, delay=0, local_weight=0.0), "close", Synchronous(), needs_linear_optimizer=True
+            ),
             Equivalence(DaSGD(delay=0, local_weight=0.0), "equals", LocalSGD()),
             Equivalence(DaSGD(period=2, delay=0, local_weight=0.0), "equals", LocalSGD(period=2)),
-            Equivalence(whole, "equals", CoCoDSGD()),
+            Equivalence(fully_delayed, "equals", CoCoDSGD()),
             Equivalence(DaSGD(period=1, delay=1, local_weight=0.0, merge="displacement"), "equals", CoCoDSGD(period=1)),
             Equivalence(DaSGD(delay=0), "equals", Single(), num_workers=1),
             Equivalence(DaSGD(merge="displacement"), "equals", Single(), num_workers=1),
@@ -88,24 +91,26 @@ class DaSGD(ModelAveraging):
     def hidden_steps(self) -> int:
         return self.delay
 
-    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
-        # Copy into the flat tensor and weigh; then blend tensor by tensor, or keep a copy, subtract it, and add.
+    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+        # Pack and scale; then blend tensor by tensor, or keep a copy, subtract it, and add.
         if self.merge == "blend":
-            return Merge(passes=7, kernels=2 + num_tensors, copies=1)
-        return Merge(passes=12, kernels=4 + num_tensors, copies=2)
+            return MergeCost(memory_passes=7, kernels=2 + num_tensors, copies=1)
+        return MergeCost(memory_passes=12, kernels=4 + num_tensors, copies=2)
 
 
-class _DaSGD(Averaging):
-    def __init__(self, strategy: DaSGD, ctx: Context, loop: Loop) -> None:
-        self._kept, self._blends = strategy.local_weight, strategy.merge == "blend"
-        super().__init__(ctx, loop, Every(period=strategy.period, delay=strategy.delay), keep_sent=not self._blends)
+class _DaSGDHooks(AveragingHooks):
+    def __init__(self, strategy: DaSGD, ctx: Context, loop: TrainingLoop) -> None:
+        self._local_weight, self._blends = strategy.local_weight, strategy.merge == "blend"
+        super().__init__(
+            ctx, loop, PeriodicSchedule(period=strategy.period, delay=strategy.delay), keep_sent=not self._blends
+        )
         self._replaces = strategy.delay == 0 and strategy.local_weight == 0
 
     def after_step(self) -> None:
         super().after_step()
-        if self._schedule.delay and self._schedule.applied(self._step):
+        if self._schedule.delay and self._schedule.should_apply(self._step):
             self._merge()
-        if self._schedule.due(self._step):
+        if self._schedule.should_start(self._step):
             self._average.start()
             if not self._schedule.delay:
                 self._merge()
@@ -113,7 +118,7 @@ class _DaSGD(Averaging):
     def _merge(self) -> None:
         self._average.wait()
         if self._blends:
-            self._average.blend(self._kept)
+            self._average.blend(self._local_weight)
         else:
-            self._average.displace(self._kept)
+            self._average.apply_delta(self._local_weight)
         self._apart = not self._replaces

@@ -1,4 +1,4 @@
-"""DASO: gradients averaged inside each machine in every step, models between machines now and then, without waiting."""
+"""DASO: averages gradients within nodes in every step, and models across nodes in the background."""
 
 from __future__ import annotations
 
@@ -10,53 +10,54 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.node_groups import MachineAverage, average_cost, in_each
-from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload, summed
-from geartrain.distributed.exchange.grad_reduce import GroupSum
+from geartrain.distributed.averaging.node_groups import NodeAverage, intra_node_collective_cost, node_average_cost
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload, sum_traffic
+from geartrain.distributed.exchange.grad_reduce import AsyncGradReducer
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.dasgd import DaSGD
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     Context,
     Count,
     Equivalence,
-    GradientAttachment,
-    Loop,
-    Needs,
+    GradientSyncHooks,
+    NoOpHooks,
+    Requirements,
     Size,
+    StepHooks,
     Strategy,
     StrategyError,
+    TrainingLoop,
 )
-from geartrain.training.core.buckets import bucket_layouts, trainable
-from geartrain.training.core.initial_sync import share_first
+from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.initial_sync import broadcast_initial_state
 
-_BETTER, _PATIENCE = 0.95, 2
-"""The loss of an epoch falls if it is below this part of the best; so many epochs in which it does not are borne."""
+_IMPROVEMENT_RATIO, _PLATEAU_EPOCHS = 0.95, 2
+"""An epoch improves if its loss is below this ratio of the best; this many may fail to in a row."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DASO(Strategy):
-    """Two levels: every step inside a machine, now and then and without waiting between machines.
+    """Averages within each machine in every step, and between machines periodically in the background.
 
         every step, in each of the P machines:
             g <- mean of the machine's gradients,  x <- x - lr * g            with the task's optimizer
         every `period` steps, one worker of each machine, in turn:
-            sum_m x_m begins to travel between the machines
+            starts the all-reduce sum_m x_m between the machines
         `delay` steps later, on the same workers:
             x <- (2 * delay * x + sum_m x_m) / (2 * delay + P),               the mean for a delay of 0
-            and x is handed to the others of the machine
+            and x is broadcast within the machine
         in the first `warmup` steps, from step `cooldown` on, and in the last step of an epoch:
             x <- mean_m x_m, waited for
         after an epoch, if the loss has not fallen by 5 % in the last three:
-            period <- period / 2,  delay <- delay - 1,  both at least 1;  after a period of 1: `longest`, `longest` / 4
+            period <- period / 2,  delay <- delay - 1,  both at least 1
+            after a period of 1:  period <- max_period,  delay <- max_period / 4
 
-    Differs from the paper: epochs are counted in steps, and without `epoch` period and delay do not change; an average
-    is merged before the next one starts; gradients are averaged inside a machine in every step (its `local_skip` is 1);
-    nothing is rounded to bf16; machines may have different numbers of workers, which are the weights of their models;
-    with one machine nothing is merged. After the last step the models are averaged once more.
+    Differs from the paper: epochs are counted in steps, and period and delay are fixed without `steps_per_epoch`; an
+    average is merged before the next one starts; gradients are averaged inside a machine in every step (its
+    `local_skip` is 1); nothing is rounded to bf16; machines may have different numbers of workers, by which their
+    models are weighted; with one machine nothing is merged. After the last step the models are averaged once more.
 
     Args:
         period: steps between two averages of the machines, 1 or more; the authors' code starts with 4.
@@ -66,8 +67,8 @@ class DASO(Strategy):
             does so for 4 epochs.
         cooldown: first of the last steps, in which they do so again; 0: never. The authors' code does so for the last 4
             epochs.
-        epoch: steps of an epoch, after which period and delay may change with the loss; 0: they do not.
-        longest: the period that follows after a period of 1; 8 in the authors' code.
+        steps_per_epoch: number of steps after which period and delay adapt to the loss; 0: they are fixed.
+        max_period: the period that follows a period of 1; 8 in the authors' code.
         bucket_size: size at which a bucket of gradients is closed; none: one bucket for the whole model.
 
     Costs, for M bytes of parameters and machines of q workers: in every step an all-reduce of the gradients inside each
@@ -77,9 +78,9 @@ class DASO(Strategy):
         round = period * t_c + max(0, A - delay * t_c) + broadcast,    t_c a step with its all-reduce inside a machine,
                                                                        A the all-reduce between machines
 
-    Use it with several devices per machine on fast links and a slow network between machines, with delay =
-    ceil(A / t_c). With one worker per machine it is dasgd. A merge loses part of the progress of the last `delay`
-    steps: keep the delay short compared with the period. In your own loop, `epoch` needs the loss of every step:
+    Use it with several devices per machine on fast links and a slow network between machines, with delay = ceil(A /
+    t_c). With one worker per machine it is dasgd. A merge loses part of the progress of the last `delay` steps: keep
+    the delay short compared with the period. In your own loop, `steps_per_epoch` needs the loss of every step:
     `geartrain.attached(optimizer).observe(loss)`. Batch-norm statistics stay local to each worker, and the optimizer's
     state to each machine.
 
@@ -91,7 +92,7 @@ class DASO(Strategy):
     name = "daso"
     paper = papers.DASO
     effect = "local"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
     on_resize = "own"
 
     period: Count = 4
@@ -111,49 +112,59 @@ class DASO(Strategy):
             )
 
     @property
-    def cycle(self) -> int:
+    def cycle_steps(self) -> int:
         return self.period
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.steps_per_epoch and ctx.meta:
             raise StrategyError(f"{self} follows the loss, which meta tensors do not have; leave out steps_per_epoch")
-        return Alone() if ctx.num_workers == 1 else _DASO(self, ctx, loop)
+        return NoOpHooks() if ctx.num_workers == 1 else _DASOHooks(self, ctx, loop)
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        """Between warm-up and cool-down, at this period and delay. Traffic is the mean over the turns of a machine."""
-        compute = cost_terms.slowest(workload, place, batch, model)
-        groups, numels = cost_terms.buckets(workload, self.bucket_size)
-        sums = [in_each(place, "all_reduce", numel, workload) for numel in numels]
-        # Sums inside machines that backward does not hide.
-        late = cost_terms.exposed_time(compute, workload, groups, [seconds for seconds, _ in sums], overlap=True)
-        step = compute.gradient + late + compute.update
-        averaging = average_cost(place, workload)
-        travelling, handing = averaging.between, averaging.inside
-        exposed = late + (max(0.0, travelling - self.delay * step) + handing) / self.period
-        seconds = sum(seconds for seconds, _ in sums) + (travelling + handing) / self.period
-        merging = 0.0
-        if averaging.machines > 1:
-            merging = cost_terms.passes_time(place, 7, 2 + len(workload.parameters), workload, model) / self.period
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        """Estimate a step between warm-up and cool-down. Traffic is averaged over the rotating leaders."""
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        all_reduces = [intra_node_collective_cost(placement, "all_reduce", numel, workload) for numel in numels]
+        # The part of the intra-node all-reduces that backward does not hide.
+        intra_node_exposed = cost_terms.exposed_comm_time(
+            compute, workload, groups, [seconds for seconds, _ in all_reduces], overlap=True
+        )
+        step = compute.forward_backward + intra_node_exposed + compute.update
+        averaging = node_average_cost(placement, workload)
+        inter_node_seconds, broadcast_seconds = averaging.inter_node_time, averaging.broadcast_time
+        exposed = (
+            intra_node_exposed + (max(0.0, inter_node_seconds - self.delay * step) + broadcast_seconds) / self.period
+        )
+        seconds = sum(seconds for seconds, _ in all_reduces) + (inter_node_seconds + broadcast_seconds) / self.period
+        merge_seconds = 0.0
+        if averaging.num_nodes > 1:
+            merge_seconds = (
+                cost_terms.memory_passes_time(placement, 7, 2 + len(workload.parameters), workload, compute_model)
+                / self.period
+            )
         return Cost(
-            compute=compute.gradient + compute.update + merging,
+            compute=compute.forward_backward + compute.update + merge_seconds,
             exposed_communication=exposed,
             hidden_communication=max(0.0, seconds - exposed),
-            sent=summed(
-                [*(sent for _, sent in sums), [one.per(self.period) for one in averaging.sent]], place.num_workers
+            sent=sum_traffic(
+                [*(sent for _, sent in all_reduces), [traffic.amortized(self.period) for traffic in averaging.sent]],
+                placement.num_workers,
             ),
             memory=cost_terms.worker_memory(
                 workload,
                 compute.samples,
-                gradients="kept" if place.num_workers > 1 else "fresh",
-                averaging=workload.gradient_bytes if place.num_workers > 1 else 0,
+                gradients="kept" if placement.num_workers > 1 else "fresh",
+                averaging=workload.gradient_bytes if placement.num_workers > 1 else 0,
             ),
             notes=("between warm-up and cool-down",) if self.warmup or self.cooldown else (),
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        """Where each machine has one worker; with one machine it is `synchronous`."""
+        """Return equivalences that assume one worker per machine. On one machine DASO is `synchronous`."""
         return (
-            Equivalence(DASO(period=1, delay=0), "close", Synchronous(), linear=True),
+            Equivalence(DASO(period=1, delay=0), "close", Synchronous(), needs_linear_optimizer=True),
             Equivalence(DASO(delay=0), "equals", LocalSGD()),
             Equivalence(DASO(warmup=1000), "equals", DASO(period=1, delay=0)),
             Equivalence(DASO(cooldown=1), "equals", DASO(period=1, delay=0)),
@@ -162,13 +173,13 @@ class DASO(Strategy):
 
 
 @dataclass(frozen=True)
-class Rhythm:
-    """How often machines exchange, and how late, as it follows the loss.
+class PlateauSchedule:
+    """Period and delay of inter-node averaging, adjusted when the loss reaches a plateau.
 
     Attributes:
-        period, delay: now.
-        best: the lowest loss of an epoch so far.
-        waited: epochs since then, or since the period last changed.
+        period, delay: Current values, in steps.
+        best: Lowest epoch loss so far.
+        waited: Epochs since the best loss or the last change of the period.
     """
 
     period: int
@@ -176,42 +187,42 @@ class Rhythm:
     best: float = math.inf
     waited: int = 0
 
-    def after(self, loss: float, longest: int) -> Rhythm:
-        """What follows on an epoch with this mean loss."""
-        if loss < _BETTER * self.best:
+    def after_epoch(self, loss: float, max_period: int) -> PlateauSchedule:
+        """Return the schedule that follows an epoch with mean loss `loss`."""
+        if loss < _IMPROVEMENT_RATIO * self.best:
             return replace(self, best=loss, waited=0)
-        if self.waited < _PATIENCE:
+        if self.waited < _PLATEAU_EPOCHS:
             return replace(self, waited=self.waited + 1)
         if self.period > 1:
             period, delay = self.period // 2, self.delay - 1
         else:
-            period, delay = longest, longest // 4
-        least = min(self.delay, 1)  # who waits for exchanges goes on to do so
-        return replace(self, period=period, delay=least and min(max(delay, 1), period), waited=0)
+            period, delay = max_period, max_period // 4
+        min_delay = min(self.delay, 1)  # a delay of 0 stays 0
+        return replace(self, period=period, delay=min_delay and min(max(delay, 1), period), waited=0)
 
 
-class _DASO(GradientAttachment):
-    """The gradients that it leaves are those of the machine."""
+class _DASOHooks(GradientSyncHooks):
+    """Step hooks for DASO. Gradients are averaged only within the machine."""
 
     sums_gradients = False
 
-    def __init__(self, strategy: DASO, ctx: Context, loop: Loop) -> None:
+    def __init__(self, strategy: DASO, ctx: Context, loop: TrainingLoop) -> None:
         self._strategy, self._ctx, self._loop = strategy, ctx, loop
-        parameters = trainable(loop.model)
-        self._average = average = MachineAverage(ctx, parameters)
+        parameters = trainable_parameters(loop.model)
+        self._average = average = NodeAverage(ctx, parameters)
         super().__init__(
-            replace(loop, share=lambda: loop.share() / average.part),
+            replace(loop, batch_weight=lambda: loop.batch_weight() / average.node_weight),
             bucket_layouts(parameters, strategy.bucket_size),
-            GroupSum(average.inside),
-            average.inside,
+            AsyncGradReducer(average.local_group),
+            average.local_group,
             overlap=True,
         )
-        self._rhythm = Rhythm(strategy.period, strategy.delay)
+        self._schedule = PlateauSchedule(strategy.period, strategy.delay)
         self._loss: Tensor | None = None  # of this worker, summed over the epoch
         self._step = 0
-        self._equal = 0  # the last step after which all models were equal; periods are counted from it
-        self._begun = 0  # the step after which the last average began
-        self._moved = False  # whether the workers were in other machines when their state was saved
+        self._last_sync_step = 0  # all models were equal after it; periods are counted from it
+        self._average_start_step = 0  # the step after which the last average began
+        self._placement_changed = False  # whether the workers were in other machines when their state was saved
 
     def observe(self, loss: Tensor) -> None:
         if self._strategy.steps_per_epoch:
@@ -219,30 +230,30 @@ class _DASO(GradientAttachment):
 
     def after_step(self) -> None:
         self._step += 1
-        if self._moved:
-            share_first(self._loop, self._ctx)
-            self._moved, self._equal = False, self._step
-        if self._average.count == 1:
+        if self._placement_changed:
+            broadcast_initial_state(self._loop, self._ctx)
+            self._placement_changed, self._last_sync_step = False, self._step
+        if self._average.num_nodes == 1:
             return
-        settings, step, delay = self._strategy, self._step, self._rhythm.delay
-        waits = step <= settings.warmup or 0 < settings.cooldown <= step
-        if settings.steps_per_epoch and step % settings.steps_per_epoch == 0:
-            waits = True
-            self._follow_loss()
-        if waits:
+        options, step, delay = self._strategy, self._step, self._schedule.delay
+        is_blocking = step <= options.warmup or 0 < options.cooldown <= step
+        if options.steps_per_epoch and step % options.steps_per_epoch == 0:
+            is_blocking = True
+            self._adapt_schedule()
+        if is_blocking:
             self.finish()
             return
-        if self._average.in_flight and step == self._begun + delay:
-            self._average.merge(kept=2 * delay / (2 * delay + self._average.count))
-        if (step - self._equal) % self._rhythm.period == 0:
-            self._begun = step
+        if self._average.in_flight and step == self._average_start_step + delay:
+            self._average.merge(local_weight=2 * delay / (2 * delay + self._average.num_nodes))
+        if (step - self._last_sync_step) % self._schedule.period == 0:
+            self._average_start_step = step
             if delay:
-                self._average.begin()
+                self._average.start()
             else:
                 self.finish()
 
-    def _follow_loss(self) -> None:
-        """Exchange more often where the loss of all workers no longer falls."""
+    def _adapt_schedule(self) -> None:
+        """All-reduce the epoch loss, and average more often if it has stopped falling."""
         if self._loss is None:
             raise StrategyError(
                 f"{self._strategy} follows the loss, and this loop has told none.\n"
@@ -252,25 +263,25 @@ class _DASO(GradientAttachment):
         dist.all_reduce(mean, group=self._ctx.workers)
         self._loss = None
         if self._step > self._strategy.warmup:
-            self._rhythm = self._rhythm.after(mean.item(), self._strategy.max_period)
+            self._schedule = self._schedule.after_epoch(mean.item(), self._strategy.max_period)
 
     def finish(self) -> None:
-        """All models become their average."""
-        if self._average.count > 1 and self._equal < self._step:
-            self._average.now()
-            self._equal = self._step
+        """Replace every worker's model with the global average."""
+        if self._average.num_nodes > 1 and self._last_sync_step < self._step:
+            self._average.average_now()
+            self._last_sync_step = self._step
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "step": self._step,
-            "equal": self._equal,
-            "begun": self._begun,
-            "rhythm": asdict(self._rhythm),
+            "equal": self._last_sync_step,
+            "begun": self._average_start_step,
+            "rhythm": asdict(self._schedule),
             "loss": self._loss,
             "average": self._average.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._step, self._equal, self._begun = state["step"], state["equal"], state["begun"]
-        self._rhythm, self._loss = Rhythm(**state["rhythm"]), state["loss"]
-        self._moved = not self._average.load_state_dict(state["average"])
+        self._step, self._last_sync_step, self._average_start_step = state["step"], state["equal"], state["begun"]
+        self._schedule, self._loss = PlateauSchedule(**state["rhythm"]), state["loss"]
+        self._placement_changed = not self._average.load_state_dict(state["average"])

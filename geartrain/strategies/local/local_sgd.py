@@ -5,37 +5,37 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from geartrain.distributed.averaging.model_average import FlatSum
-from geartrain.distributed.averaging.periodic import Averaging, Merge, ModelAveraging
+from geartrain.distributed.averaging.model_average import FlatAllReduce
+from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.schedule import Every
+from geartrain.distributed.exchange.schedule import PeriodicSchedule
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.authoring import Alone, Attachment, Context, Equivalence, Loop, StrategyError
-from geartrain.training.core.buckets import trainable
+from geartrain.training.authoring import Context, Equivalence, NoOpHooks, StepHooks, StrategyError, TrainingLoop
+from geartrain.training.core.buckets import trainable_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class LocalSGD(ModelAveraging):
-    """Workers train apart and average their models every few steps.
+    """Workers train independently and average their models every few steps.
 
         w_i(t+1) = w_i(t) - lr * g_i(t)                          every step, with the task's optimizer
-        w_i(t)  <- sum_j p_j * w_j(t)                            every `period` steps after step `switch`
-        g_i(t)  <- sum_j p_j * g_j(t)                            in the first `switch` steps: synchronous SGD
+        w_i(t)  <- sum_j p_j * w_j(t)                            every `period` steps after step `warmup`
+        g_i(t)  <- sum_j p_j * g_j(t)                            in the first `warmup` steps: synchronous SGD
 
     With p_j = 1/W it is local SGD, with p_j the share of worker j in the samples it is FedAvg with all clients, and
-    with `switch` post-local SGD.
+    with `warmup` post-local SGD.
 
     Differs from the paper: all workers take part in every average, where FedAvg draws some of the clients.
 
     Args:
         period: steps between two averages, 1 or more.
-        switch: post-local SGD: number of synchronous steps at the start, 0 or more.
+        warmup: post-local SGD: number of synchronous steps at the start, 0 or more.
         weights: "samples": p_j is the worker's share of the samples since the last average, as in FedAvg; "equal": 1/W,
             as in local SGD. They differ only if batch sizes differ.
 
     Costs, per worker and step, for M bytes of parameters: 1/period of an all-reduce, with a ring 2 M (W - 1)/W bytes in
-    2 (W - 1) messages. The first `switch` steps cost an all-reduce of the gradients each, after backward. One extra
+    2 (W - 1) messages. The first `warmup` steps cost an all-reduce of the gradients each, after backward. One extra
     copy of the model.
 
         round = period * t_c + A,    t_c a step, A the all-reduce
@@ -56,44 +56,46 @@ class LocalSGD(ModelAveraging):
     warmup: int = 0
     weights: Literal["samples", "equal"] = "samples"
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if ctx.num_workers == 1:
-            return Alone()
-        return _LocalSGD(self, ctx, loop)
+            return NoOpHooks()
+        return _LocalSGDHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(LocalSGD(period=1), "close", Synchronous(), linear=True),
+            Equivalence(LocalSGD(period=1), "close", Synchronous(), needs_linear_optimizer=True),
             Equivalence(LocalSGD(warmup=1000), "equals", Synchronous()),
             Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
         )
 
-    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
-        # Copy into the flat tensor, weigh, copy back tensor by tensor. Before `switch` gradients are summed as well.
+    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+        # Pack, scale, and unpack tensor by tensor. Warm-up needs a second buffer for the gradients.
         copies = 0 if num_workers == 1 else 1 + (self.warmup > 0)
-        return Merge(passes=6, kernels=2 + num_tensors, copies=copies)
+        return MergeCost(memory_passes=6, kernels=2 + num_tensors, copies=copies)
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        cost = super().cost(workload, place, batch, model)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        cost = super().cost(workload, placement, batch, compute_model)
         return replace(cost, notes=(f"after step {self.warmup}",)) if self.warmup else cost
 
 
-class _LocalSGD(Averaging):
-    def __init__(self, strategy: LocalSGD, ctx: Context, loop: Loop) -> None:
+class _LocalSGDHooks(AveragingHooks):
+    def __init__(self, strategy: LocalSGD, ctx: Context, loop: TrainingLoop) -> None:
         if strategy.warmup and loop.skip_unused:
             raise StrategyError(
                 f"{strategy} gives parameters that no rank used a gradient of zero in its first {strategy.warmup} "
                 "steps.\n  leave out skip_unused, or warmup=0"
             )
-        super().__init__(ctx, loop, Every(period=strategy.period, start=strategy.warmup))
-        self._switch = strategy.warmup
+        super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period, start=strategy.warmup))
+        self._warmup = strategy.warmup
         self._equal_share = 1 / ctx.num_workers if strategy.weights == "equal" else None
-        self._gradients = FlatSum(ctx, trainable(loop.model)) if strategy.warmup else None
+        self._gradients = FlatAllReduce(ctx, trainable_parameters(loop.model)) if strategy.warmup else None
 
-    def gradients_ready(self) -> None:
-        share = self._loop.share() if self._equal_share is None else self._equal_share
+    def after_backward(self) -> None:
+        share = self._loop.batch_weight() if self._equal_share is None else self._equal_share
         if self._gradients is None:
-            self._average.count(share)
+            self._average.record_step(share)
             return
         self._gradients.pack_gradients()
         self._gradients.start(share, self._gradients.pack_gradients)
@@ -103,14 +105,14 @@ class _LocalSGD(Averaging):
     def after_step(self) -> None:
         if self._gradients is None:
             super().after_step()
-            if self._schedule.due(self._step):
+            if self._schedule.should_start(self._step):
                 self.finish()
             return
         self._step += 1
-        if self._step == self._switch:
+        if self._step == self._warmup:
             self._gradients = None
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        if self._step >= self._switch:
+        if self._step >= self._warmup:
             self._gradients = None

@@ -1,4 +1,4 @@
-"""FSDP: each worker keeps a part of every parameter, and gathers a block when it computes with it."""
+"""FSDP: each worker stores a shard of every parameter, and all-gathers a block to compute with it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.graph.fsdp import fsdp_cost
-from geartrain.distributed.parallel.layout import Sharding
+from geartrain.distributed.parallel.layout import FSDPLayout
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.step_cost import Cost
@@ -19,50 +19,54 @@ from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.context import Context
 from geartrain.training.core.options import Count
-from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Roles, Searched, Strategy
+from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Roles, SearchSpace, Strategy
 from geartrain.training.core.worker import Task, Worker
 
-Precision = Literal["own", "bf16", "fp16"]
+CommDtype = Literal["own", "bf16", "fp16"]
 
-_WIRES: Mapping[Precision, torch.dtype | None] = {"own": None, "bf16": torch.bfloat16, "fp16": torch.float16}
+_COMM_DTYPES: Mapping[CommDtype, torch.dtype | None] = {"own": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 @dataclass(frozen=True, kw_only=True)
 class FSDP(Strategy):
-    """Parameters, gradients and optimizer state are shared out; a block is whole only while it computes.
+    """Shards parameters, gradients and optimizer state; a block is unsharded only while it runs.
 
-        forward     for each block: all-gather it, compute, give it back        the next one is gathered meanwhile
+        forward     for each block: all-gather it, compute, reshard             the next block is prefetched
         backward    last to first: all-gather it again, compute,
-                    reduce-scatter: each worker gets the sum of its part        beside the block before
-        w <- w - lr * g                                                         on each worker's part
+                    reduce-scatter: each worker gets its shard of the sum       overlapped with the preceding block
+        w <- w - lr * g                                                         on each worker's shard
 
-    Differs from the paper: nothing; it runs on PyTorch's `fully_shard`. A block is what the task's `cuts()` or the
-    model's structure say; what blocks share, as an embedding that is also the scores, stays whole through a step.
+    Differs from the paper: nothing; it runs on PyTorch's `fully_shard`. Blocks come from the task's `split_points()` or
+    the model's structure. Parameters shared between blocks, such as an embedding tied to the LM head, stay unsharded
+    throughout a step.
 
     Args:
-        shard: workers that share one copy of the model; 0: all. Fewer is hybrid sharding: gathers stay among
-            neighbours, as within a node, and the parts of gradients are summed over the copies.
-        reshard_after_forward: give a block back after its forward, and gather it again in backward; otherwise all
-            blocks are whole from forward to backward, for a third less traffic.
-        prefetch: blocks that are gathered ahead, 1 or more.
-        precision: in which numbers travel. "own": as the model has them. They are kept and computed with as before.
-        tensor: neighbours that share the linear maps, as in `tensor_parallel`; each shards its part. 1: nobody does.
-        accumulate: forwards and backwards of a step, each on a part of a worker's samples; for less memory. Blocks are
-            gathered and gradients summed in each.
-        offload: keep the parts of parameters, gradients and the optimizer's state in the memory of the host, whose
-            processors take the optimizer's step, by PyTorch's `CPUOffloadPolicy`. On CPUs nothing changes.
+        dp_shard: number of workers that one replica is sharded across; 0: all. Fewer is hybrid sharding: all-gathers
+            stay among adjacent ranks, such as a node, and gradient shards are all-reduced across replicas.
+        reshard_after_forward: free a block after its forward and all-gather it again in backward; otherwise all blocks
+            stay unsharded until backward, which saves a third of the traffic.
+        prefetch: number of blocks that are all-gathered ahead, 1 or more.
+        comm_dtype: dtype used for communication; "own": the model's. Storage and compute dtypes do not change.
+        tp: tensor-parallel degree, as in `tensor_parallel`; FSDP further shards each TP shard. 1: off.
+        num_microbatches: number of gradient accumulation steps; saves memory. Each one all-gathers the blocks and
+            reduce-scatters the gradients.
+        cpu_offload: keep the shards of parameters, gradients and optimizer state in host memory and step the optimizer
+            on the CPU, with PyTorch's `CPUOffloadPolicy`. It has no effect when training on CPUs.
 
-    Costs, per worker and step, for M bytes of parameters shared by S workers: 2 M (S - 1)/S for gathers, M (S - 1)/S
-    for sums, and 2 M/S (C - 1)/C between C copies. A workload of mixed precision gathers two bytes a number, as it
-    computes. Memory for states: (parameters + gradients + optimizer)/S, beside the blocks that are whole.
+    Costs, per worker and step, for M bytes of parameters sharded across S workers: 2 M (S - 1)/S for all-gathers, M (S
+    - 1)/S for reduce-scatters, and 2 M/S (C - 1)/C between C replicas. Mixed-precision workloads gather two bytes per
+    element, their compute dtype. Memory for model state: (parameters + gradients + optimizer)/S, plus the unsharded
+    blocks.
 
         cycle = the event loop of `geartrain.distributed.parallel.graph.fsdp` over the blocks + update/S
 
-    With `offload` a device holds no states, only whole blocks and activations. Each gather begins with a copy from the
-    host, and each sum ends with one to it; here computing waits for them, which PyTorch hides in part.
+    With `cpu_offload`, the device holds only unsharded blocks and activations. Each all-gather starts with a copy from
+    the host, and each reduce-scatter ends with a copy to it. The cost model treats these copies as blocking, while
+    PyTorch partly hides them.
 
-    Use it where a model with its optimizer does not fit into a device. Where it does, `synchronous` sends a third less.
-    Not for models whose forward reads parameters of another block, or that are called by other methods than forward.
+    Use it if the model and optimizer state do not fit on one device. If they do, `synchronous` sends a third less. Do
+    not use it if a block's forward reads another block's parameters, or if the model is called through methods other
+    than forward.
 
     Example:
         >>> str(FSDP(dp_shard=8))
@@ -77,14 +81,14 @@ class FSDP(Strategy):
         title="PyTorch FSDP: Experiences on Scaling Fully Sharded Data Parallel",
         authors="Yanli Zhao and others",
         year=2023,
-        where="arXiv 2304.11277",
-        part="sections 3 and 4",
+        venue="arXiv 2304.11277",
+        section="sections 3 and 4",
     )
     on_resize: ClassVar[OnResize] = "parts"
-    no_loop: ClassVar[str] = (
+    attach_unsupported_reason: ClassVar[str] = (
         "it shards the model before training; a loop has its own model, for PyTorch's `fully_shard`"
     )
-    searched: ClassVar[Searched] = {
+    search_space: ClassVar[SearchSpace] = {
         "tp": ("4", "8"),
         "dp_shard": ("4", "8", "16", "32"),
         "reshard_after_forward": ("true", "false"),
@@ -94,7 +98,7 @@ class FSDP(Strategy):
     dp_shard: int = 0
     reshard_after_forward: bool = True
     prefetch: Count = 1
-    comm_dtype: Precision = "own"
+    comm_dtype: CommDtype = "own"
     tp: Count = 1
     num_microbatches: Count = 1
     cpu_offload: bool = False
@@ -115,40 +119,40 @@ class FSDP(Strategy):
                 "left to shard; use tensor_parallel, or more workers"
             )
         if num_workers % (max(self.dp_shard, 1) * self.tp):
-            maps = f" and tp={self.tp}" if self.tp > 1 else ""
+            tp_text = f" and tp={self.tp}" if self.tp > 1 else ""
             raise StrategyError(
-                f"fsdp: {num_workers} workers make no whole copies of the model with dp_shard={self.dp_shard}{maps}; "
+                f"fsdp: {num_workers} workers make no whole copies of the model with dp_shard={self.dp_shard}{tp_text}; "
                 "give a divisor of their number, or dp_shard=0 for all"
             )
         return Roles()
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        tensor = min(self.tp, num_workers)
-        return rank // tensor, num_workers // tensor
+        tp = min(self.tp, num_workers)
+        return rank // tp, num_workers // tp
 
-    def _sharding(self, num_workers: int) -> Sharding:
+    def _layout(self, num_workers: int) -> FSDPLayout:
         self.roles(num_workers)
-        return Sharding(
-            size=self.dp_shard or num_workers // self.tp,
+        return FSDPLayout(
+            dp_shard=self.dp_shard or num_workers // self.tp,
             reshard=self.reshard_after_forward,
             prefetch=self.prefetch,
-            wire=_WIRES[self.comm_dtype],
-            tensor=self.tp,
-            offload=self.cpu_offload,
-            passes=self.num_microbatches,
+            comm_dtype=_COMM_DTYPES[self.comm_dtype],
+            tp=self.tp,
+            cpu_offload=self.cpu_offload,
+            num_microbatches=self.num_microbatches,
         )
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         if ctx.num_workers == 1 and not self.cpu_offload:
             return Single(num_microbatches=self.num_microbatches).bind(ctx, task)
-        # PyTorch's sharding takes a second to load, which predictions do without.
+        # Import lazily: PyTorch's FSDP takes a second to load, and predictions do not need it.
         if ctx.meta:
             from geartrain.distributed.parallel.replay.fsdp import ShardedShapes
 
-            return ShardedShapes(ctx, task, self._sharding(ctx.num_workers))
-        from geartrain.distributed.parallel.apply.fsdp import ShardedWorker
+            return ShardedShapes(ctx, task, self._layout(ctx.num_workers))
+        from geartrain.distributed.parallel.apply.fsdp import FSDPWorker
 
-        return ShardedWorker(ctx, task, self._sharding(ctx.num_workers))
+        return FSDPWorker(ctx, task, self._layout(ctx.num_workers))
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (
@@ -159,17 +163,17 @@ class FSDP(Strategy):
             Equivalence(FSDP(num_microbatches=2), "close", FSDP()),
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        if place.num_workers == 1 and not self.cpu_offload:
-            return Single(num_microbatches=self.num_microbatches).cost(workload, place, batch, model)
-        return fsdp_cost(workload, place, batch, model, self._sharding(place.num_workers))
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        if placement.num_workers == 1 and not self.cpu_offload:
+            return Single(num_microbatches=self.num_microbatches).cost(workload, placement, batch, compute_model)
+        return fsdp_cost(workload, placement, batch, compute_model, self._layout(placement.num_workers))
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        from geartrain.distributed.parallel.apply.fsdp import cut_anew
+        from geartrain.distributed.parallel.apply.fsdp import reshard_fsdp_state
 
-        tensor, size = self.tp, self.dp_shard or num_workers // self.tp
-        sharing = range(rank % tensor, len(states), tensor)[
-            : self.dp_shard or None
-        ]  # had the same parameters among them
-        found: dict[str, Any] = cut_anew([states[worker] for worker in sharing], rank // tensor % size, size)
-        return found
+        tp, size = self.tp, self.dp_shard or num_workers // self.tp
+        shard_ranks = range(rank % tp, len(states), tp)[: self.dp_shard or None]  # had the same parameters among them
+        state: dict[str, Any] = reshard_fsdp_state([states[worker] for worker in shard_ranks], rank // tp % size, size)
+        return state

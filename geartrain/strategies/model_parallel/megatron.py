@@ -1,4 +1,4 @@
-"""Megatron-LM: tensor, pipeline and data parallelism of another program, which is predicted here and not run."""
+"""Cost model of Megatron-LM's 3D parallelism. It is only predicted; geartrain does not run it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import ClassVar, NoReturn
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.graph.megatron import Layout, megatron_cost
+from geartrain.distributed.parallel.graph.megatron import MegatronLayout, megatron_cost
 from geartrain.distributed.parallel.graph.megatron_kernels import Share
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.step_cost import Cost
-from geartrain.perf.workload.decoder import Decoder, decoder
+from geartrain.perf.workload.decoder import DecoderDims, infer_decoder_dims
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.core.options import Count
@@ -23,17 +23,18 @@ from geartrain.training.core.worker import Task
 class Megatron(Strategy):
     """A step of Megatron-LM with Transformer Engine, sequence parallelism and the distributed optimizer.
 
-        stages    blocks of the model on different devices, micro-batches in the order of 1F1B
-        tensor    neighbours that share each linear map, with the embedding and the scores
-        copies    as many as are left; they share out the optimizer's state
+        pp    blocks of the model on different devices, micro-batches in 1F1B order
+        tp    ranks that shard each linear layer, the embedding and the LM head
+        dp    replicas on the remaining devices; they shard the optimizer state
 
     Args:
-        tensor: Megatron-LM's `--tensor-model-parallel-size`.
-        stages: its `--pipeline-model-parallel-size`.
-        micro_batch: samples, its `--micro-batch-size`; the global batch says how many micro-batches there are.
+        tp: Megatron-LM's `--tensor-model-parallel-size`.
+        pp: its `--pipeline-model-parallel-size`.
+        microbatch_size: its `--micro-batch-size`, in samples; the number of micro-batches follows from the global
+            batch.
 
-    Costs, per worker and block: 10 collectives of all tokens' vectors for each micro-batch; at the end 6 bytes per
-    parameter among copies. Memory 6 + 12 / copies bytes per parameter.
+    Costs, per worker and block: 10 collectives on the hidden states for each micro-batch, and finally 6 bytes per
+    parameter between DP replicas. Memory: 6 + 12 / dp bytes per parameter.
 
     Use it to see what such a run would take, for transformers like Llama in bf16 with gradients in fp32. To train here,
     use `tensor_parallel`, `pipeline` or `fsdp`.
@@ -50,10 +51,12 @@ class Megatron(Strategy):
         title="Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM",
         authors="Deepak Narayanan and others",
         year=2021,
-        where="arXiv 2104.04473",
+        venue="arXiv 2104.04473",
     )
-    runs: ClassVar[bool] = False
-    no_loop: ClassVar[str] = "it stands for the program Megatron-LM, of which steps are predicted and not run here"
+    is_runnable: ClassVar[bool] = False
+    attach_unsupported_reason: ClassVar[str] = (
+        "it stands for the program Megatron-LM, of which steps are predicted and not run here"
+    )
 
     tp: Count = 1
     pp: Count = 1
@@ -72,8 +75,8 @@ class Megatron(Strategy):
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         self.roles(num_workers)
-        copies = num_workers // (self.tp * self.pp)
-        return rank // self.tp % copies, copies
+        num_replicas = num_workers // (self.tp * self.pp)
+        return rank // self.tp % num_replicas, num_replicas
 
     def bind(self, ctx: Context, task: Task) -> NoReturn:
         raise StrategyError(
@@ -81,33 +84,39 @@ class Megatron(Strategy):
             "neither run nor simulated here.\n  use tensor_parallel, pipeline or fsdp, or leave --simulate out"
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        self.roles(place.num_workers)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        self.roles(placement.num_workers)
         _check_precision(workload)
-        of = decoder(workload)
-        self._check_shares(of)
-        copies = place.num_workers // (self.tp * self.pp)
-        if batch % (copies * self.microbatch_size):
+        architecture = infer_decoder_dims(workload)
+        self._check_divisibility(architecture)
+        num_replicas = placement.num_workers // (self.tp * self.pp)
+        if batch % (num_replicas * self.microbatch_size):
             raise StrategyError(
                 f"megatron: a global batch of {batch} makes no whole micro-batches of {self.microbatch_size} "
                 f"sample(s) on "
-                f"each of {copies} copies; give a multiple of {copies * self.microbatch_size}"
+                f"each of {num_replicas} copies; give a multiple of {num_replicas * self.microbatch_size}"
             )
-        count = batch // (copies * self.microbatch_size)
-        return megatron_cost(Layout(Share(of, self.tp, self.microbatch_size), place, model, self.pp, count))
+        num_microbatches = batch // (num_replicas * self.microbatch_size)
+        return megatron_cost(
+            MegatronLayout(
+                Share(architecture, self.tp, self.microbatch_size), placement, compute_model, self.pp, num_microbatches
+            )
+        )
 
-    def _check_shares(self, of: Decoder) -> None:
-        for extent, parts, what in (
-            (of.keys // of.head, self.tp, "key/value heads for tp"),
-            (of.inner, self.tp, "intermediate features for tp"),
-            (of.depth, self.pp, "blocks for pp"),
+    def _check_divisibility(self, architecture: DecoderDims) -> None:
+        for extent, degree, description in (
+            (architecture.kv_size // architecture.head_dim, self.tp, "key/value heads for tp"),
+            (architecture.intermediate_size, self.tp, "intermediate features for tp"),
+            (architecture.num_layers, self.pp, "blocks for pp"),
         ):
-            if extent % parts:
-                raise StrategyError(f"megatron: {extent} {what}={parts}; give a divisor")
+            if extent % degree:
+                raise StrategyError(f"megatron: {extent} {description}={degree}; give a divisor")
 
 
 def _check_precision(workload: Workload) -> None:
-    """Megatron-LM's own way to train in bf16 is the only one whose kernels and memory are known."""
+    """Reject anything but Megatron-LM's bf16 recipe, the only one whose kernels and memory are known."""
     recomputes = any(layer.recomputed_flop and "attention" not in layer.name for layer in workload.layers)
     adam = round(workload.optimizer_state) == 2
     if (workload.dtype, workload.gradient_dtype) != ("bf16", "fp32") or not adam or recomputes:

@@ -1,4 +1,4 @@
-"""Tensor parallelism: neighbours share every large product, and sum what comes out."""
+"""Tensor parallelism: a group of ranks shards each large matmul and all-reduces the results."""
 
 from __future__ import annotations
 
@@ -10,48 +10,49 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.graph.tensor import group_sum, sent_size, splits_note
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_groups
-from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, Work
-from geartrain.perf.step_cost import Cost, summed
+from geartrain.perf.comm.transfer_times import concurrent_collectives_cost
+from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, OpCost
+from geartrain.perf.step_cost import Cost, sum_traffic
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.split import exchanges, parameters_apart, split_workload
+from geartrain.perf.workload.tp_sharding import sequence_parallel_parameters, shard_workload, tp_collectives
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.context import Context
 from geartrain.training.core.options import Count
-from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Roles, Searched, Strategy
+from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Roles, SearchSpace, Strategy
 from geartrain.training.core.worker import Task, Worker
 
 
 @dataclass(frozen=True, kw_only=True)
 class TensorParallel(Strategy):
-    """Workers of a group have the same samples, and each a part of every pair of linear maps.
+    """Shards each pair of linear layers across a group of workers that process the same samples.
 
-        forward     y = f(x W1) W2:  each worker has columns of W1 and rows of W2;  y <- sum of their parts
-        backward    dx <- sum of their parts
-        sequence    x is gathered, and of y each worker gets its positions      between pairs; backward likewise
-        copies      g <- sum over groups of their gradients             after backward, where there are several
-        w <- w - lr * g                                                 on each worker's part
+        forward     y = f(x W1) W2:  each worker has columns of W1 and rows of W2;  all-reduce y
+        backward    all-reduce dx
+        sequence    all-gather x, reduce-scatter y along the sequence       with `sequence_parallel`; backward likewise
+        replicas    g <- all-reduce over the TP groups                      after backward, if there are several
+        w <- w - lr * g                                                     on each worker's shard
 
-    Attention is such a pair, split by heads: queries, keys and values, then what follows them. Norms, embeddings and
-    scores are whole on every worker; with `sequence` each computes norms, sums and dropout of the blocks for 1/S of the
-    positions of a sample. Differs from the papers: there embedding and scores are split, too, and what was gathered is
-    not kept for backward, but gathered again.
+    Attention is such a pair, sharded by heads: the query, key and value projections, then the output projection. Norms,
+    embeddings and the LM head are replicated. With `sequence_parallel`, each worker computes the blocks' norms,
+    residual additions and dropout for 1/S of the sequence. Differs from the papers: they also shard the embedding and
+    LM head, and repeat the all-gather in backward instead of saving its result.
 
     Args:
-        size: workers of a group, which share one copy of the model; 0: all. Take neighbours with fast wires.
-        sequence: share out the positions of a sample between pairs (sequence parallelism): as many bytes, less memory
-            and time. For transformers, whose samples have a multiple of S positions.
-        accumulate: forwards and backwards of a step, each on a part of a group's samples; for less memory.
+        tp: number of workers that one replica is sharded across; 0: all. They should have fast links.
+        sequence_parallel: shard activations along the sequence between the pairs of linear layers: same traffic, less
+            memory and time. For transformers whose sequence length is a multiple of S.
+        num_microbatches: number of gradient accumulation steps, each on a part of the group's batch; saves memory.
 
-    Costs, per worker and step: four all-reduces for each block of a transformer, each of what the block hands on, which
-    nothing hides; with `sequence` an all-gather and a reduce-scatter stand for each, and two gathers and a small sum
-    come on top. Between C groups 2 M/S (C - 1)/C for M bytes of gradients shared by S workers. Memory of what is split,
-    with its activations, is 1/S.
+    Costs, per worker and step: four all-reduces of the hidden states per transformer block, none of them overlapped.
+    With `sequence_parallel`, each becomes an all-gather and a reduce-scatter, and two all-gathers and a small
+    all-reduce are added. Between C groups: 2 M/S (C - 1)/C for M bytes of gradients sharded across S workers. Sharded
+    layers and their activations take 1/S of the memory.
 
         cycle = t_f + t_b of a worker's part + 2 sum over pairs of T_all-reduce + T_all-reduce(M/S) + t_u/S
 
-    Use it within a node, for a model whose single blocks are too large or too slow for one device. Not over slow wires.
+    Use it within a node, for a model whose individual blocks are too large or too slow for one device. Do not use it
+    over slow links.
 
     Example:
         >>> str(TensorParallel(tp=8, sequence_parallel=True))
@@ -66,12 +67,14 @@ class TensorParallel(Strategy):
         title="Megatron-LM: Training Multi-Billion Parameter Language Models Using Model Parallelism",
         authors="Mohammad Shoeybi and others",
         year=2019,
-        where="arXiv 1909.08053",
-        part="section 3",
+        venue="arXiv 1909.08053",
+        section="section 3",
     )
     on_resize: ClassVar[OnResize] = "equal"
-    no_loop: ClassVar[str] = "it splits the model, and gives the workers of a group the same samples; a loop has both"
-    searched: ClassVar[Searched] = {"tp": ("2", "4", "8"), "sequence_parallel": ("false",)}
+    attach_unsupported_reason: ClassVar[str] = (
+        "it splits the model, and gives the workers of a group the same samples; a loop has both"
+    )
+    search_space: ClassVar[SearchSpace] = {"tp": ("2", "4", "8"), "sequence_parallel": ("false",)}
 
     tp: int = 0
     sequence_parallel: bool = False
@@ -90,25 +93,25 @@ class TensorParallel(Strategy):
             )
         return Roles()
 
-    def _size(self, num_workers: int) -> int:
+    def _tp_size(self, num_workers: int) -> int:
         self.roles(num_workers)
         return min(self.tp or num_workers, num_workers)
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        size = self._size(num_workers)
+        size = self._tp_size(num_workers)
         return rank // size, num_workers // size
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         if ctx.num_workers == 1:
             return Single(num_microbatches=self.num_microbatches).bind(ctx, task)
-        # PyTorch's tensor parallelism takes a second to load, which predictions do without.
+        # Import lazily: PyTorch's tensor parallelism takes a second to load, and predictions do not need it.
         if ctx.meta:
             from geartrain.distributed.parallel.replay.tensor import SplitShapes
 
-            return SplitShapes(ctx, task, self._size(ctx.num_workers), self.sequence_parallel, self.num_microbatches)
-        from geartrain.distributed.parallel.apply.tensor import SplitWorker
+            return SplitShapes(ctx, task, self._tp_size(ctx.num_workers), self.sequence_parallel, self.num_microbatches)
+        from geartrain.distributed.parallel.apply.tensor import TPWorker
 
-        return SplitWorker(ctx, task, self._size(ctx.num_workers), self.sequence_parallel, self.num_microbatches)
+        return TPWorker(ctx, task, self._tp_size(ctx.num_workers), self.sequence_parallel, self.num_microbatches)
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (
@@ -117,44 +120,60 @@ class TensorParallel(Strategy):
             Equivalence(TensorParallel(num_microbatches=2), "close", TensorParallel()),
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        workers = place.num_workers
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        workers = placement.num_workers
         if workers == 1:
-            return Single(num_microbatches=self.num_microbatches).cost(workload, place, batch, model)
-        size = self._size(workers)
-        mine, copies = split_workload(workload, size, self.sequence_parallel), workers // size
-        groups = cost_terms.in_passes(place, batch, self.num_microbatches, self.data_shard)
-        passes = [(times, [samples for samples in shares for _ in range(size)]) for times, shares in groups]
-        compute = cost_terms.slowest(mine, place, batch, model, buckets=False, dealt=passes[-1][1])
-        earlier = cost_terms.earlier_passes(mine, place, passes, model)
-        sums = [
-            group_sum(place, workload, size, one.numel, shares, kind=one.kind)
-            for times, shares in groups
-            for one in exchanges(workload, size, self.sequence_parallel) * times
+            return Single(num_microbatches=self.num_microbatches).cost(workload, placement, batch, compute_model)
+        tp_size = self._tp_size(workers)
+        local_workload, num_replicas = shard_workload(workload, tp_size, self.sequence_parallel), workers // tp_size
+        groups = cost_terms.split_microbatches(placement, batch, self.num_microbatches, self.data_shard)
+        microbatches = [
+            (repeats, [samples for samples in shares for _ in range(tp_size)]) for repeats, shares in groups
         ]
-        moved = list[float]()  # by copies into what is sent, and out of it
+        compute = cost_terms.slowest_worker_compute(
+            local_workload, placement, batch, compute_model, buckets=False, batch_sizes=microbatches[-1][1]
+        )
+        accumulation_seconds = cost_terms.accumulation_time(local_workload, placement, microbatches, compute_model)
+        collectives = [
+            group_sum(placement, workload, tp_size, item.numel, shares, kind=item.kind)
+            for repeats, shares in groups
+            for item in tp_collectives(workload, tp_size, self.sequence_parallel) * repeats
+        ]
+        copied_bytes = list[float]()  # into and out of communication buffers
         if self.sequence_parallel:
             element = sent_size(workload)
-            halves = [one.numel for one in exchanges(workload, size, True) if one.kind != "all_reduce"]
-            moved += [2.0 * times * max(shares) * numel * element for times, shares in groups for numel in halves]
-            names = {*parameters_apart(workload, size)}
-            flat = sum(one.numel for one in workload.parameters if one.name in names) * workload.element_size
-            alike = [range(first, first + size) for first in range(0, workers, size)]
-            sums.append(native_groups(place, "all_reduce", [flat] * copies, alike, workload.element_size))
-            moved += [2.0 * flat] * 2
-        if copies > 1:
-            flat = (mine.num_parameters + 1) * workload.element_size
-            alike = [range(first, workers, size) for first in range(size)]
-            sums.append(native_groups(place, "all_reduce", [flat] * size, alike, workload.element_size))
-            moved += [2.0 * flat] * 2
-        works = (Work("copy", 0.0, nbytes, workload.dtype) for nbytes in moved)
-        moving = sum(cost_terms.slowest_time(work, place, model) for work in works)
+            sp_numels = [item.numel for item in tp_collectives(workload, tp_size, True) if item.kind != "all_reduce"]
+            copied_bytes += [
+                2.0 * repeats * max(shares) * numel * element for repeats, shares in groups for numel in sp_numels
+            ]
+            names = {*sequence_parallel_parameters(workload, tp_size)}
+            flat_bytes = sum(item.numel for item in workload.parameters if item.name in names) * workload.element_size
+            rank_groups = [range(first, first + tp_size) for first in range(0, workers, tp_size)]
+            collectives.append(
+                concurrent_collectives_cost(
+                    placement, "all_reduce", [flat_bytes] * num_replicas, rank_groups, workload.element_size
+                )
+            )
+            copied_bytes += [2.0 * flat_bytes] * 2
+        if num_replicas > 1:
+            flat_bytes = (local_workload.num_parameters + 1) * workload.element_size
+            rank_groups = [range(first, workers, tp_size) for first in range(tp_size)]
+            collectives.append(
+                concurrent_collectives_cost(
+                    placement, "all_reduce", [flat_bytes] * tp_size, rank_groups, workload.element_size
+                )
+            )
+            copied_bytes += [2.0 * flat_bytes] * 2
+        works = (OpCost("copy", 0.0, nbytes, workload.dtype) for nbytes in copied_bytes)
+        copy_seconds = sum(cost_terms.slowest_op_time(work, placement, compute_model) for work in works)
         return Cost(
-            compute=earlier + compute.gradient + compute.update + moving,
-            exposed_communication=sum(seconds for seconds, _ in sums),
-            sent=summed((sent for _, sent in sums), place.num_ranks),
+            compute=accumulation_seconds + compute.forward_backward + compute.update + copy_seconds,
+            exposed_communication=sum(seconds for seconds, _ in collectives),
+            sent=sum_traffic((sent for _, sent in collectives), placement.num_ranks),
             memory=cost_terms.worker_memory(
-                mine, max(groups[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
+                local_workload, max(groups[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
             ),
-            notes=(f"{splits_note(workload, size, self.sequence_parallel)}; {copies} group(s)",),
+            notes=(f"{splits_note(workload, tp_size, self.sequence_parallel)}; {num_replicas} group(s)",),
         )

@@ -11,18 +11,23 @@ import torch
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Work, Workload
-from geartrain.distributed.servers.async_server import AsynchronousServer, Past, ServerUpdate, Serving
-from geartrain.distributed.servers.async_server_cost import serving_cost
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.distributed.servers.async_server import (
+    AsyncServerConfig,
+    AsyncServerStrategy,
+    ModelHistory,
+    ServerOptimizer,
+)
+from geartrain.distributed.servers.async_server_cost import async_server_step_cost
 from geartrain.strategies import papers
 from geartrain.training.authoring import Context, Momentum, Positive, Stateful, StrategyError, Task
 
 _KERNELS = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17), "amsgrad": (7, 20)}
-"""rule -> operations of one update, and tensors that they read and write together."""
+"""For each rule, the number of kernels per update and the number of tensor reads and writes."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class APAM(AsynchronousServer):
+class APAM(AsyncServerStrategy):
     """A master applies the workers' gradients one by one, by AMSGrad.
 
         worker:   g <- gradient at its copy of x;  send g;  x <- what the master replies
@@ -32,20 +37,21 @@ class APAM(AsynchronousServer):
                       vhat <- max(vhat, v)                                          element by element
                       x    <- x - alpha_k m / (sqrt(vhat) + eps);   reply x
 
-        alpha_k = rate                                     divided by sqrt(k) if step = "inverse_root"
+        alpha_k = lr                                       divided by sqrt(k) if lr_schedule = "inverse_root"
                   * sqrt(1 - beta2^k) / (1 - beta1^k)      with bias correction
 
-    Differs from the paper: no projection, as in its experiments; each gradient is answered by itself, as in the
-    authors' code; data are dealt to the workers, not drawn by each from all. The version for shared memory is not here.
+    Differs from the paper: there is no projection, as in its experiments; each gradient gets its own reply, as in the
+    authors' code; the data is partitioned among the workers instead of sampled by each from the full set. The
+    shared-memory version is not implemented.
 
     Args:
         rule: "amsgrad"; "adam", which uses v instead of vhat; "momentum", x <- x - alpha_k m; "sgd", x <- x - alpha_k
             g, the baseline of the paper. The task's own optimizer is not used.
-        rate: learning rate alpha, above 0; 1e-4 and 1e-3 in the authors' scripts.
-        step: "constant", as in the paper's experiments with networks; "inverse_root", as in its theory.
+        lr: learning rate alpha, above 0; 1e-4 and 1e-3 in the authors' scripts.
+        lr_schedule: "constant", as in the paper's experiments with networks; "inverse_root", as in its theory.
         bias_correction: correct the averages for their start at zero, as in the authors' code; the paper does not.
         beta1, beta2: from 0, below 1; 0.9 and 0.999 in the authors' scripts.
-        eps: above 0; 1e-8 in the authors' code, nothing in the paper, which 1e-30 comes to.
+        eps: above 0; 1e-8 in the authors' code. The paper has none, which 1e-30 approximates.
         weight_decay: 0 or more; this times the master's x is added to g.
         max_delay: above 0: a single worker computes each gradient at an older model, 0 to max_delay updates old, drawn
             at random. So the paper studies delay alone. 0: training with several workers.
@@ -66,7 +72,7 @@ class APAM(AsynchronousServer):
 
     name = "apam"
     paper = papers.APAM
-    plain_alone = False
+    matches_single_process = False
 
     rule: Literal["amsgrad", "adam", "momentum", "sgd"] = "amsgrad"
     lr: Positive = 1e-3
@@ -78,34 +84,47 @@ class APAM(AsynchronousServer):
     weight_decay: float = 0.0
     max_delay: int = 0
 
-    def serving(self, num_workers: int) -> Serving:
+    def server_config(self, num_workers: int) -> AsyncServerConfig:
         if self.max_delay and num_workers != 1:
             raise StrategyError(
                 f"apam: max_delay={self.max_delay} draws the delays of one worker, and {num_workers} have delays of "
                 "their own.\n  use one worker, or max_delay=0"
             )
-        return Serving(gather=1, blocking=True)
+        return AsyncServerConfig(grads_per_update=1, blocking=True)
 
-    def past(self, ctx: Context) -> Past | None:
-        return Past(self.max_delay, ctx.rng("delays")) if self.max_delay else None
+    def make_history(self, ctx: Context) -> ModelHistory | None:
+        return ModelHistory(self.max_delay, ctx.rng("delays")) if self.max_delay else None
 
-    def update(self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int) -> ServerUpdate:
+    def make_server_optimizer(
+        self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int
+    ) -> ServerOptimizer:
         return AdaptiveUpdate(self, flat)
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
         kernels, tensors = _KERNELS[self.rule]
         if self.weight_decay:
             kernels, tensors = kernels + 1, tensors + 3
         numel, nbytes = workload.num_parameters, workload.gradient_bytes
-        work = Work("update", kernels * numel, tensors * nbytes, workload.dtype, kernels)
-        updating = cost_terms.work_time(work, place, place.num_workers, model)
-        past = self.max_delay + 1 if self.max_delay else 0
-        serving = self.serving(place.num_workers)
-        return serving_cost(serving, updating, workload, place, batch, model, state=3 * nbytes, past=past)
+        work = OpCost("update", kernels * numel, tensors * nbytes, workload.dtype, kernels)
+        update_seconds = cost_terms.op_time(work, placement, placement.num_workers, compute_model)
+        history_size = self.max_delay + 1 if self.max_delay else 0
+        serving = self.server_config(placement.num_workers)
+        return async_server_step_cost(
+            serving,
+            update_seconds,
+            workload,
+            placement,
+            batch,
+            compute_model,
+            state_bytes=3 * nbytes,
+            history_size=history_size,
+        )
 
 
 class AdaptiveUpdate(Stateful):
-    """The master's rule for x, which is 1-D."""
+    """Applies APAM's update rule to the server's flat parameter tensor."""
 
     saved = ("_k", "m", "v", "vhat")
 
@@ -115,7 +134,7 @@ class AdaptiveUpdate(Stateful):
         self.m, self.v, self.vhat = (torch.zeros_like(flat) for _ in range(3))
 
     def apply(self, staleness: Sequence[int] = ()) -> None:
-        """One update with `gradient`; how old it is does not matter to the rule."""
+        """Update the parameters with `gradient`. The rule ignores `staleness`."""
         s, g = self._strategy, self.gradient
         self._k += 1
         if s.weight_decay:

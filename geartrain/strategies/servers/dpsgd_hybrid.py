@@ -1,4 +1,4 @@
-"""DPSGD (distributed and parallel): lock-free workers on the memory of a machine, asynchronous machines on a server."""
+"""Hybrid DPSGD: lock-free shared-memory training within machines, an async server between them."""
 
 from __future__ import annotations
 
@@ -10,32 +10,43 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.node_groups import by_machine
+from geartrain.distributed.averaging.node_groups import group_ranks_by_node
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.servers.async_server import Server, ServerLink, Serving, flat_model, one_server
-from geartrain.distributed.servers.async_server_cost import Round, serving_cost
+from geartrain.distributed.servers.async_server import (
+    AsyncServerClient,
+    AsyncServerConfig,
+    AsyncServerService,
+    build_flat_model,
+    single_server_roles,
+)
+from geartrain.distributed.servers.async_server_cost import PushInterval, async_server_step_cost
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     Batches,
     Context,
     Count,
-    Loop,
-    Needs,
+    NoOpHooks,
+    Requirements,
     Roles,
     Service,
     Stateful,
+    StepHooks,
     StepResult,
     Strategy,
     Task,
+    TrainingLoop,
     Worker,
 )
-from geartrain.training.core.backward import backward, nonfinite_flag_of, on_device, update
-from geartrain.training.core.buckets import GradientBuckets, flat_parameters, trainable
+from geartrain.training.core.backward import (
+    batch_to_device,
+    find_nonfinite_flag_param,
+    forward_backward,
+    step_optimizer,
+)
+from geartrain.training.core.buckets import GradientBuckets, flatten_parameters, trainable_parameters
 
-_SERVING = Serving(gather=1)
+_SERVING = AsyncServerConfig(grads_per_update=1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,54 +86,62 @@ class DPSGDHybrid(Strategy):
     name = "dpsgd_hybrid"
     paper = papers.DPSGD_HYBRID
     effect = "asynchronous"
-    needs = Needs(lanes=True)
-    no_loop = "the workers of a machine share one model, which they change at any time; a loop has its own"
+    requirements = Requirements(background_tasks=True)
+    attach_unsupported_reason = (
+        "the workers of a machine share one model, which they change at any time; a loop has its own"
+    )
 
     period: Count = 4
 
     @property
-    def cycle(self) -> int:
+    def cycle_steps(self) -> int:
         return self.period
 
     @property
-    def settles_after(self) -> int:
+    def profiling_steps(self) -> int:
         return self.period  # all machines push the first time at once, and then one after another
 
     def roles(self, num_workers: int) -> Roles:
-        return one_server() if num_workers > 1 else Roles()
+        return single_server_roles() if num_workers > 1 else Roles()
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return Alone()  # one worker; others have a server, which a loop has not
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return NoOpHooks()  # only a single worker can attach: more need a server
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         if ctx.num_workers == 1:
             return super().bind(ctx, task)
-        groups = [ctx.group(workers) for workers in by_machine(ctx.nodes[: ctx.num_workers])]
+        groups = [ctx.group(workers) for workers in group_ranks_by_node(ctx.nodes[: ctx.num_workers])]
         machine = next((group for group in groups if group is not None), None)
         if machine is not None:
-            return _SharingWorker(self, ctx, task, machine)
-        _, _, flat = flat_model(ctx, task)
-        return Server(_SERVING, ctx, flat, _Added(flat))
+            return _HogwildWorker(self, ctx, task, machine)
+        _, _, flat = build_flat_model(ctx, task)
+        return AsyncServerService(_SERVING, ctx, flat, _AddDeltaUpdate(flat))
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        """Between machines alike; without what their workers take from each other in memory."""
-        if place.num_workers == 1:
-            return Single().cost(workload, place, batch, model)
-        adding = cost_terms.reduce_time(place, place.num_workers, workload.num_parameters, workload, model)
-        every = Round(
-            pushing=[workers[0] for workers in by_machine(place.nodes[: place.num_workers])],
-            steps=self.period,
-            updating=cost_terms.slowest(workload, place, batch, model).update,
-            preparing=cost_terms.passes_time(place, 5, 2, workload, model),
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        """Estimate a step, assuming identical machines and no memory contention between their workers."""
+        if placement.num_workers == 1:
+            return Single().cost(workload, placement, batch, compute_model)
+        update_seconds = cost_terms.reduce_time(
+            placement, placement.num_workers, workload.num_parameters, workload, compute_model
         )
-        found = serving_cost(_SERVING, adding, workload, place, batch, model, state=0, every=every)
-        samples = max(cost_terms.shares(place, batch))
+        push_round = PushInterval(
+            pushing_ranks=[workers[0] for workers in group_ranks_by_node(placement.nodes[: placement.num_workers])],
+            steps=self.period,
+            local_update_time=cost_terms.slowest_worker_compute(workload, placement, batch, compute_model).update,
+            prepare_time=cost_terms.memory_passes_time(placement, 5, 2, workload, compute_model),
+        )
+        server_cost = async_server_step_cost(
+            _SERVING, update_seconds, workload, placement, batch, compute_model, state_bytes=0, interval=push_round
+        )
+        samples = max(cost_terms.local_batch_sizes(placement, batch))
         memory = cost_terms.worker_memory(workload, samples, gradients="moved", pulled=workload.gradient_bytes)
-        return replace(found, memory=memory)
+        return replace(server_cost, memory=memory)
 
 
-class _Added(Stateful):
-    """The server's rule: what comes is added to the model."""
+class _AddDeltaUpdate(Stateful):
+    """Server update rule that adds each received delta to the model."""
 
     def __init__(self, flat: Tensor) -> None:
         self._flat, self.gradient = flat, torch.zeros_like(flat)
@@ -131,65 +150,65 @@ class _Added(Stateful):
         self._flat.add_(self.gradient)
 
 
-class _SharingWorker(Stateful, Worker):
-    """One of a machine's workers; the first of them speaks with the server."""
+class _HogwildWorker(Stateful, Worker):
+    """Trains the machine's shared model without locks. Its first worker also talks to the server."""
 
     saved = ("model", "_optimizer", "_pulled", "_steps")
 
     def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, machine: dist.ProcessGroup) -> None:
         self._ctx, self._task, self._machine, self._period = ctx, task, machine, strategy.period
-        self.model, layout, flat = flat_model(ctx, task)
-        self._shared = flat_parameters(layout, into=ctx.machine_memory(flat))
-        self._speaks, self._pulled = machine.rank() == 0, flat  # u0, on the worker that speaks with the server
-        self._nonfinite_flag = nonfinite_flag_of(self.model)
+        self.model, layout, flat = build_flat_model(ctx, task)
+        self._shared = flatten_parameters(layout, out=ctx.node_shared_tensor(flat))
+        self._is_leader, self._pulled = machine.rank() == 0, flat  # `_pulled` is u0, used by the leader
+        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
-        self._optimizer = task.optimizer(trainable(self.model))
-        self._server = ServerLink(ctx, self._shared)
+        self._optimizer = task.optimizer(trainable_parameters(self.model))
+        self._server = AsyncServerClient(ctx, self._shared)
         self._steps, self._begun = 0, False
 
     def step(self, batches: Batches) -> StepResult:
         if not self._begun:
-            self._meet()  # all have put the same into the memory
+            self._node_barrier()  # wait until all have initialized the shared memory
             self._begun = True
-        batch = on_device(batches.take(), self._ctx.device)
-        loss = backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
-        self._ctx.clock.sleep(0.0)  # what others have written by now stands in the memory, on a virtual clock too
-        update(self._task, self._optimizer)
+        batch = batch_to_device(batches.take(), self._ctx.device)
+        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
+        step_optimizer(self._task, self._optimizer)
         self._ctx.clock.sleep(0.0)
         self._steps += 1
         if self._steps % self._period == 0:
             self._exchange()
         return StepResult(None if self._ctx.meta else loss.item(), batch.num_samples)
 
-    def _meet(self) -> None:
-        """Until all workers of the machine are here: nobody writes."""
+    def _node_barrier(self) -> None:
+        """Wait for all workers of this machine, so that none is writing to the shared model."""
         if self._machine.size() > 1:
             dist.barrier(group=self._machine)
 
     @torch.no_grad()
     def _exchange(self) -> None:
-        self._meet()
-        if self._speaks:
+        self._node_barrier()
+        if self._is_leader:
             self._server.push(self._shared - self._pulled)
             self._pulled.copy_(self._shared)
-        self._meet()
+        self._node_barrier()
 
     def pause(self) -> None:
-        self._meet()
+        self._node_barrier()
         self._server.pause()
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Take the server's last model, and what no machine has pushed yet."""
-        self._meet()
-        left = self._shared - self._pulled if self._speaks else torch.zeros_like(self._shared)
-        self._meet()
+        """Pull the server's final model and add all machines' unpushed changes."""
+        self._node_barrier()
+        unpushed = self._shared - self._pulled if self._is_leader else torch.zeros_like(self._shared)
+        self._node_barrier()
         self._server.finish()
-        dist.all_reduce(left, group=self._ctx.workers)  # all have the last model now
-        if self._speaks:
-            self._shared.add_(left)
+        dist.all_reduce(unpushed, group=self._ctx.workers)  # all have the last model now
+        if self._is_leader:
+            self._shared.add_(unpushed)
             self._pulled.copy_(self._shared)
-        self._meet()
+        self._node_barrier()
 
     def close(self) -> None:
         self._buckets.close()

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from geartrain.distributed.servers.partition import Parts
-from geartrain.distributed.servers.sync_server import SynchronousServers
+from geartrain.distributed.servers.partition import ServerPartition
+from geartrain.distributed.servers.sync_server import SyncServerStrategy
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.authoring import Equivalence, Ranks, Roles, ServicePlace, Size, StrategyError
+from geartrain.training.authoring import Equivalence, RankCount, Roles, ServicePlacement, Size, StrategyError
 
 
 @dataclass(frozen=True, kw_only=True)
-class ParameterServer(SynchronousServers):
+class ParameterServer(SyncServerStrategy):
     """Servers hold the parameters; workers push gradients and pull parameters.
 
         worker i:   push weight_i * g_i, a shard to each server;  pull the new shards
@@ -24,25 +24,25 @@ class ParameterServer(SynchronousServers):
 
     Args:
         servers: number of servers, 1 or more. The paper compares one and several.
-        placement: "own": each server has a machine of its own; "colocated": server s shares the device of worker s.
-        shard: what a server keeps. "even": an equal part of the parameters; "tensors": whole tensors in turn, as in
-            TensorFlow; a server with a large tensor then has more work than the others.
-        part_size: largest size of a part. A server sends back the new values of a part as soon as all workers have sent
-            its gradients, while other parts are still on their way; this uses both directions of the network. none: one
-            part per server, as in the paper. Needs shard "even".
-        overlap: exchange each part during backward, as soon as its gradients are complete; off in the paper. Without
-            part_size it gains little: the part with the first layer is complete only at the end of backward.
+        placement: "dedicated": each server has its own machine; "colocated": server s shares the device of worker s.
+        partition: how parameters are assigned to servers. "even": in equal slices; "tensors": entire tensors,
+            round-robin, as in TensorFlow; a server with a large tensor then has more work than the others.
+        chunk_size: largest size of a chunk. A server returns a chunk's new values as soon as all workers have sent its
+            gradients, while other chunks are still in flight; this uses both directions of the network. none: one chunk
+            per server, as in the paper. Needs partition "even".
+        overlap: exchange each chunk during backward, as soon as its gradients are complete; off in the paper. Without
+            chunk_size it gains little: the chunk with the first layer is complete only at the end of backward.
 
     Costs, per step, for M bytes of parameters: a worker sends M in S messages, server s sends W M_s in W messages (M_s
-    its shard). Messages to a colocated server are counted, though they use no wire. At the end of a run, outside steps,
+    its shard). Messages to a colocated server are counted, though they use no link. At the end of a run, outside steps,
     each worker sends each server one element.
 
         T = 2 (alpha + max(W M_max, M) / B),   pushes and pulls not overlapping;   a server holds W + 2 times its shard
-        T = 2 alpha + (1 + 1/P) max(W M_max, M) / B,   with P parts in a shard
+        T = 2 alpha + (1 + 1/P) max(W M_max, M) / B,   with P chunks per shard
 
-    Use it where servers have fast networks, with a part_size of about 4MiB, or with as many colocated servers as
-    workers. Do not use few servers for many workers: the time grows with the workers per server. Shard "even" needs an
-    optimizer that works element by element (SGD, Adam, ...).
+    Use it if servers have fast networks, with a chunk_size of about 4MiB, or with as many colocated servers as workers.
+    Do not use few servers for many workers: the time grows with the workers per server. Partition "even" needs an
+    element-wise optimizer (SGD, Adam, ...).
 
     Example:
         >>> str(ParameterServer(servers=4, placement="colocated"))
@@ -51,7 +51,7 @@ class ParameterServer(SynchronousServers):
 
     name = "parameter_server"
     paper = papers.PS_P2P_RING
-    searched = {
+    search_space = {
         "servers": (),
         "placement": ("dedicated", "colocated"),
         "chunk_size": ("none", "4MiB"),
@@ -59,7 +59,7 @@ class ParameterServer(SynchronousServers):
         "partition": ("even", "tensors"),
     }
 
-    servers: Ranks = 1
+    servers: RankCount = 1
     placement: Literal["dedicated", "colocated"] = "dedicated"
     partition: Literal["even", "tensors"] = "even"
     chunk_size: Size | None = None
@@ -72,13 +72,15 @@ class ParameterServer(SynchronousServers):
 
     def roles(self, num_workers: int) -> Roles:
         if self.placement == "dedicated":
-            return Roles((ServicePlace("server"),) * self.servers)
+            return Roles((ServicePlacement("server"),) * self.servers)
         if self.servers > num_workers:
             raise StrategyError(
                 f"{self.servers} colocated servers need as many workers to live beside; there are {num_workers}.\n"
                 f"  use servers={num_workers}, or placement=dedicated"
             )
-        return Roles(tuple(ServicePlace("server", "colocated", beside=worker) for worker in range(self.servers)))
+        return Roles(
+            tuple(ServicePlacement("server", "colocated", colocated_with=worker) for worker in range(self.servers))
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -90,5 +92,7 @@ class ParameterServer(SynchronousServers):
             Equivalence(ParameterServer(servers=2, chunk_size=64, overlap=True), "equals", Synchronous()),
         )
 
-    def cut(self, numels: Sequence[int], element: int) -> Parts:
-        return Parts.cut(numels, element, self.servers, self.partition, self.chunk_size, self.overlap)
+    def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
+        return ServerPartition.from_numels(
+            numels, element_size, self.servers, self.partition, self.chunk_size, self.overlap
+        )

@@ -1,4 +1,4 @@
-"""Which loops of this process have a strategy attached, and who else steps or wraps what is trained in them."""
+"""Registry of the training loops in this process that have a strategy attached."""
 
 from __future__ import annotations
 
@@ -11,66 +11,71 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from geartrain.training.attach.detect_wrappers import exchanges, refused_wrapper
-from geartrain.training.core.hooks import Attachment
+from geartrain.training.attach.detect_wrappers import is_parallel_wrapper, wrapped_after_attach_error
+from geartrain.training.core.hooks import StepHooks
 
 
-class OpenLoop(Protocol):
-    """A loop with a strategy in it."""
+class AttachedLoop(Protocol):
+    """A training loop with a strategy attached."""
 
-    attachment: Attachment
+    step_hooks: StepHooks
 
-    def other_steps(self, optimizer: Optimizer) -> None:
-        """Another optimizer than the attached one is about to step parameters of this loop."""
+    def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Called before an optimizer other than the attached one updates this loop's parameters."""
         ...
 
 
-class OpenLoops:
-    """Loops by the identity of what belongs to them, which their open blocks keep alive.
+class AttachedLoopRegistry:
+    """Maps optimizers, parameters and contexts, by identity, to the loop they belong to.
 
-    While there are any, hooks that PyTorch has for all optimizers and all modules tell of those that a loop does not
-    know: they are made by the user's program, maybe inside the block.
+    The open `attach` blocks keep these objects alive. While any loop is registered, PyTorch's global optimizer and
+    module hooks detect other optimizers and wrappers that touch its parameters, including those created inside the
+    block.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._loops: dict[int, OpenLoop] = {}
+        self._loops: dict[int, AttachedLoop] = {}
         self._hooks: list[Any] = []
 
-    def __contains__(self, thing: object) -> bool:
-        return id(thing) in self._loops
+    def __contains__(self, obj: object) -> bool:
+        return id(obj) in self._loops
 
-    def of(self, thing: object) -> OpenLoop | None:
-        """The loop that an optimizer, a parameter or a context belongs to."""
-        return self._loops.get(id(thing))
+    def find_loop(self, obj: object) -> AttachedLoop | None:
+        """Return the loop that an optimizer, parameter or context belongs to, or None."""
+        return self._loops.get(id(obj))
 
-    def enter(self, loop: OpenLoop, things: Iterable[object]) -> None:
-        """A block begins."""
+    def register(self, loop: AttachedLoop, objects: Iterable[object]) -> None:
+        """Register `loop` as the owner of `objects` when its `attach` block is entered."""
         with self._lock:
             if not self._hooks:
-                self._hooks.append(register_optimizer_step_pre_hook(self._stepped))
-                self._hooks.append(register_module_module_registration_hook(self._contained))
-            self._loops.update((id(thing), loop) for thing in things)
+                self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
+                self._hooks.append(register_module_module_registration_hook(self._on_submodule_registered))
+            self._loops.update((id(obj), loop) for obj in objects)
 
-    def leave(self, loop: OpenLoop) -> None:
-        """A block ends."""
+    def unregister(self, loop: AttachedLoop) -> None:
+        """Remove `loop` when its `attach` block exits."""
         with self._lock:
             self._loops = {key: other for key, other in self._loops.items() if other is not loop}
             if not self._loops:
                 while self._hooks:
                     self._hooks.pop().remove()
 
-    def _stepped(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _on_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if optimizer in self:
-            return  # the loop has hooks of its own there
+            return  # an attached optimizer has its own hooks
         parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-        for loop in {id(loop): loop for loop in map(self.of, parameters) if loop is not None}.values():
-            loop.other_steps(optimizer)
+        for loop in {id(loop): loop for loop in map(self.find_loop, parameters) if loop is not None}.values():
+            loop.on_other_optimizer_step(optimizer)
 
-    def _contained(self, module: nn.Module, name: str, part: nn.Module | None) -> None:
-        if part is not None and exchanges(module) and any(parameter in self for parameter in part.parameters()):
-            raise refused_wrapper(module)
+    def _on_submodule_registered(self, module: nn.Module, name: str, submodule: nn.Module | None) -> None:
+        if (
+            submodule is not None
+            and is_parallel_wrapper(module)
+            and any(parameter in self for parameter in submodule.parameters())
+        ):
+            raise wrapped_after_attach_error(module)
 
 
-LOOPS = OpenLoops()
-"""Of this process; simulated ranks are threads of one."""
+ATTACHED_LOOPS = AttachedLoopRegistry()
+"""The process-wide registry. Simulated ranks are threads, so they share it."""

@@ -1,4 +1,4 @@
-"""`attach`: a strategy inside an unchanged training loop."""
+"""Run a distributed strategy inside an existing training loop."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from torch import nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.attach.active import LOOPS
-from geartrain.training.attach.compatibility import check_fits
-from geartrain.training.attach.hook_dispatch import LoopPoints
-from geartrain.training.attach.optimizer_wrapper import behind_facade, stepping
+from geartrain.training.attach.active import ATTACHED_LOOPS
+from geartrain.training.attach.compatibility import check_attachable
+from geartrain.training.attach.hook_dispatch import HookDispatcher
+from geartrain.training.attach.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
 from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import Attachment, Loop
-from geartrain.training.core.initial_sync import check_same, share_first
+from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
 from geartrain.training.core.strategy import Strategy
 
 
@@ -34,36 +34,42 @@ def attach(
     skip_unused: bool = False,
     last_backward: Callable[[], bool] | None = None,
 ) -> AbstractContextManager[Optimizer]:
-    """Let the workers train `model` together inside a `with` block; the loop in it stays as it is.
+    """Train `model` across all workers inside a `with` block, without changing the training loop.
 
         g <- sum_i weight_i * g_i      at the end of backward, before clipping and the step; weight_i = 1 / W
 
-    Weights and buffers of all workers, and what the optimizer keeps, become those of worker 0 at the start. Each worker
-    takes batches of its own, and its loss is a mean over them, as with DistributedDataParallel. With several backwards
-    to a step the loop divides the loss by their number, as it would alone.
+    On entry, worker 0 broadcasts its parameters, buffers and optimizer state. As with DistributedDataParallel, each
+    worker loads its own batches and computes the mean loss over them. With gradient accumulation, the loop divides the
+    loss by the number of accumulation steps, as it would in a single process.
+
+    Each `optimizer.step()` ends a step in the run record, so the loop should not mark steps itself. In addition to the
+    strategy's own communication, entering the block costs one broadcast of the model and two all-gathers of at most 40
+    bytes.
+
+    Sparse gradients, models or optimizers that already communicate, and optimizers that step during backward are
+    rejected. Batch norm statistics are not synchronized.
 
     Args:
-        strategy: one that is attachable.
-        model: with all parameters that the optimizer trains; the names in its state_dict stay.
-        optimizer: the loop's own; its groups, state and names stay.
-        ctx: from `geartrain.init()`.
-        accumulate: how many backwards make a step; only the last of them exchanges.
-        batch_weight: this worker's share of the global batch, asked once a step, in its last backward. The shares of a
-            step add up to 1, or a RunError says what they are. Wanted where local batches differ in size: 1 / W weighs
-            them alike. Costs a gather of 8 bytes in each step.
-        last_backward: asked once in each backward: whether it is the last of its step. Wanted where the number of
-            backwards changes, as in the last step of an epoch; all workers must answer alike. By default, the
-            `accumulate`th is.
-        skip_unused: a parameter that no worker used in a step keeps None as its gradient, so that the optimizer leaves
-            it alone, at the price of an all-reduce of a byte per parameter tensor; otherwise its gradient is zero.
+        strategy: An attachable strategy.
+        model: Module holding every parameter that the optimizer trains. Its state dict keys do not change.
+        optimizer: The loop's optimizer. Its parameter groups, state and names do not change.
+        ctx: The context returned by `geartrain.init()`.
+        num_microbatches: Backward passes per optimizer step. Only the last one communicates.
+        batch_weight: Returns this worker's fraction of the global batch; called once per step, during the last backward
+            pass. Use it when local batch sizes differ; the default is 1 / W. The fractions must sum to 1, or `RunError`
+            is raised. Adds an 8-byte all-gather per step.
+        last_backward: Called once per backward pass; returns whether it is the last of its step. Use it when the number
+            of accumulation steps varies, e.g. at the end of an epoch. All workers must return the same value. By
+            default every `num_microbatches`-th pass is the last.
+        skip_unused: If True, a parameter that no worker used keeps `grad=None`, so the optimizer skips it. Adds an
+            all-reduce of one byte per parameter tensor. If False, its gradient is zero.
 
-    The block gives the optimizer to step with: the loop's own, or one that shows it, for strategies that own the step.
+    Returns:
+        A context manager that yields the optimizer to step with: `optimizer` itself, or a wrapper if the strategy
+        controls the optimizer step.
 
-    Costs what the strategy costs in each step, and once a broadcast of the model and two gathers of 40 bytes at most.
-    Each `optimizer.step()` ends a step of the record, so such a loop does not mark steps itself.
-
-    Not for: sparse gradients, a model or optimizer that exchanges already, an optimizer that steps inside backward; all
-    are refused. Batch-norm statistics stay local.
+    Raises:
+        StrategyError: If the strategy, model and optimizer are incompatible.
 
     Example:
         with attach(parse("synchronous"), model, optimizer, ctx) as optimizer:
@@ -71,8 +77,6 @@ def attach(
                 optimizer.zero_grad()
                 loss_of(model(inputs), targets).backward()
                 optimizer.step()
-
-    Raises StrategyError where they do not fit.
     """
 
     if batch_weight is not None and not callable(batch_weight):
@@ -83,33 +87,40 @@ def attach(
 
     @contextmanager
     def block() -> Iterator[Optimizer]:
-        share = BatchWeights(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
-        given = behind_facade(optimizer)  # of a block before this one
-        loop = Loop(model, stepping(given), num_microbatches, share, skip_unused, last=last_backward)
-        check_fits(strategy, loop, ctx)
-        check_same(str(strategy), loop, ctx)
-        share_first(loop, ctx)
-        points = LoopPoints(loop, ctx)
-        attachment = strategy.attach(ctx, points.shown)
+        get_batch_weight = BatchWeights(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
+        user_optimizer = unwrap_optimizer(optimizer)  # an earlier attach block may have wrapped it
+        loop = TrainingLoop(
+            model,
+            innermost_optimizer(user_optimizer),
+            num_microbatches,
+            get_batch_weight,
+            skip_unused,
+            last_backward=last_backward,
+        )
+        check_attachable(strategy, loop, ctx)
+        check_same_configuration(str(strategy), loop, ctx)
+        broadcast_initial_state(loop, ctx)
+        dispatcher = HookDispatcher(loop, ctx)
+        step_hooks = strategy.attach(ctx, dispatcher.strategy_loop)
         try:
-            stepper = points.open(attachment)
-            if stepper is not None and given is not loop.optimizer:
+            optimizer_wrapper = dispatcher.register_hooks(step_hooks)
+            if optimizer_wrapper is not None and user_optimizer is not loop.optimizer:
                 raise StrategyError(
-                    f"{strategy.name} decides itself when to step, and so does {type(given).__name__}.\n"
+                    f"{strategy.name} decides itself when to step, and so does {type(user_optimizer).__name__}.\n"
                     "  give attach the original optimizer without its wrapper, or use a strategy like synchronous"
                 )
-            yield stepper or given
-            attachment.finish()
+            yield optimizer_wrapper or user_optimizer
+            step_hooks.finish()
         finally:
-            points.close()
-            attachment.close()
-            _forbid_use(attachment)
+            dispatcher.close()
+            step_hooks.close()
+            _disable_after_close(step_hooks)
 
-    return _Block(block())
+    return _AttachContextManager(block())
 
 
-class _Block(AbstractContextManager[Optimizer]):
-    """Opens once. One that is never opened says so: without `with`, every worker would train alone."""
+class _AttachContextManager(AbstractContextManager[Optimizer]):
+    """Single-use context manager. Warns if it is never entered, since workers would then train independently."""
 
     def __init__(self, block: AbstractContextManager[Optimizer]) -> None:
         self._block, self._entered = block, False
@@ -121,9 +132,9 @@ class _Block(AbstractContextManager[Optimizer]):
         return self._block.__enter__()
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        return self._block.__exit__(kind, error, trace)
+        return self._block.__exit__(exc_type, error, trace)
 
     def __del__(self) -> None:
         if not self._entered:
@@ -135,19 +146,25 @@ class _Block(AbstractContextManager[Optimizer]):
             )
 
 
-def _forbid_use(attachment: Attachment) -> None:
-    """What a loop may ask of a running strategy would do nothing, or wait for nobody, once it is closed."""
+def _disable_after_close(step_hooks: StepHooks) -> None:
+    """Make the user-facing hook methods raise. After closing they would silently do nothing or hang."""
 
-    def closed(*args: object) -> NoReturn:
+    def raise_closed(*args: object) -> NoReturn:
         raise StrategyError("the attach block has ended; ask inside the block")
 
     for name in ("observe", "apply_pending_updates", "state_dict", "load_state_dict"):
-        setattr(attachment, name, closed)
+        setattr(step_hooks, name, raise_closed)
 
 
-def attached(optimizer: Optimizer) -> Attachment:
-    """The running strategy behind an attached optimizer; its `state_dict()` belongs into a checkpoint."""
-    loop = LOOPS.of(stepping(optimizer))
+def attached(optimizer: Optimizer) -> StepHooks:
+    """Return the `StepHooks` of the strategy attached to `optimizer`.
+
+    Include its `state_dict()` in your checkpoints.
+
+    Raises:
+        StrategyError: If called outside the `attach` block.
+    """
+    loop = ATTACHED_LOOPS.find_loop(innermost_optimizer(optimizer))
     if loop is None:
         raise StrategyError("this optimizer is not attached; ask inside the `with attach(...)` block")
-    return loop.attachment
+    return loop.step_hooks

@@ -1,11 +1,11 @@
-"""Whether a loop makes the gradients of all workers equal by itself, between its backward and its step.
+"""Detects training loops that all-reduce gradients manually between backward and the optimizer step.
 
-Such a loop ("for p in model.parameters(): dist.all_reduce(p.grad)") would turn methods that let workers go apart for a
-while into the one that it had before. It shows in the first step: gradients that differed when backward had ended are
-the same at the step, and the loop has sent something in between.
+Such a loop (`for p in model.parameters(): dist.all_reduce(p.grad)`) would turn a strategy that lets replicas diverge
+back into synchronous training. It is detected in the first step: gradients differ across workers after backward, are
+equal at the optimizer step, and a collective ran in between.
 
-After a method that exchanges gradients they are equal anyway: an average on top changes nothing, costs time, and is not
-told from a loop that sends its log.
+If the strategy synchronizes gradients itself, an extra average only wastes time and cannot be distinguished from a
+collective used for logging.
 """
 
 from __future__ import annotations
@@ -21,38 +21,43 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.context import Context
 
 
-class AveragedByLoop:
-    """Looks at the first step. Costs two sums over the gradients and a gather of 40 bytes, once.
+class ManualGradSyncDetector:
+    """Checks the first step for a manual gradient all-reduce.
+
+    The one-time cost is two reductions over the local gradients and a 40-byte all-gather.
 
     Args:
-        parameters: whose gradients.
-        ctx: of the rank.
+        parameters: Parameters whose gradients are compared.
+        ctx: This rank's context.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], ctx: Context) -> None:
         self._parameters, self._ctx = parameters, ctx
-        self._before: Tensor | None = None
-        self._begun = 0
-        self._seen = ctx.num_workers == 1 or ctx.meta
+        self._fingerprint_after_backward: Tensor | None = None
+        self._collectives_after_backward = 0
+        self._is_done = ctx.num_workers == 1 or ctx.meta
 
-    def backward_ended(self) -> None:
-        """The gradients are what the loop gets to see."""
-        if not self._seen:
-            self._before, self._begun = self._fingerprint(), num_collectives()
+    def on_backward_end(self) -> None:
+        """Record a fingerprint of the gradients as the loop sees them after backward."""
+        if not self._is_done:
+            self._fingerprint_after_backward, self._collectives_after_backward = self._fingerprint(), num_collectives()
 
-    def at_step(self) -> bool:
-        """Whether the loop has made them equal since; all workers ask at the same point, and get the same answer."""
-        if self._seen or self._before is None:
+    def detect_manual_sync(self) -> bool:
+        """Return whether the loop has synchronized the gradients since backward ended.
+
+        All workers must call this at the same point, and all get the same result.
+        """
+        if self._is_done or self._fingerprint_after_backward is None:
             return False
-        self._seen, sent = True, torch.tensor([float(num_collectives() > self._begun)])
-        mine = torch.cat([self._before, self._fingerprint(), sent]).to(self._ctx.device)
-        found = [torch.empty_like(mine) for _ in range(self._ctx.num_workers)]
-        dist.all_gather(found, mine, group=self._ctx.workers)
-        before, after, sends = torch.stack(found).cpu().split([2, 2, 1], dim=1)
+        self._is_done, sent = True, torch.tensor([float(num_collectives() > self._collectives_after_backward)])
+        local = torch.cat([self._fingerprint_after_backward, self._fingerprint(), sent]).to(self._ctx.device)
+        gathered = [torch.empty_like(local) for _ in range(self._ctx.num_workers)]
+        dist.all_gather(gathered, local, group=self._ctx.workers)
+        before, after, sends = torch.stack(gathered).cpu().split([2, 2, 1], dim=1)
         return bool(sends.all() and before.ne(before[0]).any() and after.eq(after[0]).all())
 
     def _fingerprint(self) -> Tensor:
-        """Two numbers that are the same where the gradients are."""
+        """Return the sum of all gradients and the sum of their norms, as a tensor of shape `(2,)`."""
         total = torch.zeros(2, dtype=torch.float64)
         with uncharged(), torch.no_grad():
             for gradient in (parameter.grad for parameter in self._parameters):

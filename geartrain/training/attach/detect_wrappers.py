@@ -1,8 +1,8 @@
-"""What exchanges for a model already, inside of it or around it: beside that, a strategy would not do what it says.
+"""Detects DDP, FSDP and other wrappers whose communication would conflict with a strategy.
 
-A wrapper around a model cannot be seen from the model. But whatever makes gradients global inside backward keeps the
-autograd nodes that accumulate them. Where nothing keeps it, PyTorch makes a new node for each look at a parameter: a
-mark on the node is still there at the next look, or it is not. Only where it is are living objects searched.
+A model has no reference to its wrapper. However, anything that synchronizes gradients during backward keeps the
+parameters' `AccumulateGrad` nodes alive; otherwise PyTorch creates a new node on each access. We therefore mark a node
+and check whether the mark survives. Only then do we search the live objects for the wrapper.
 """
 
 from __future__ import annotations
@@ -21,117 +21,117 @@ from torch.optim import Optimizer
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import managed_by_fsdp
 
-_MARK = "geartrain"
+_NODE_MARKER = "geartrain"
 
 
-def refuse_other_exchange(model: nn.Module) -> None:
-    """StrategyError if something else exchanges gradients or parameters of this model."""
-    found = next(_inside(model), None) or _around(model)
-    if found:
-        raise _refusal(found)
+def check_model_not_distributed(model: nn.Module) -> None:
+    """Raise `StrategyError` if something else already synchronizes the model's gradients or parameters."""
+    wrapper_description = next(_find_inner_wrappers(model), None) or _find_outer_wrapper(model)
+    if wrapper_description:
+        raise _double_sync_error(wrapper_description)
 
 
-def exchanges(module: nn.Module) -> bool:
-    """Whether it is one of PyTorch's wrappers that exchange."""
-    return isinstance(module, _wrappers())
+def is_parallel_wrapper(module: nn.Module) -> bool:
+    """Return whether `module` is a DDP, DataParallel or FSDP module."""
+    return isinstance(module, _parallel_wrapper_types())
 
 
-def refused_wrapper(module: nn.Module) -> StrategyError:
-    """The error for a wrapper that is being made around a model that is attached."""
-    return _refusal(f"{type(module).__name__} around a model that is attached")
+def wrapped_after_attach_error(module: nn.Module) -> StrategyError:
+    """Return the error for wrapping a model that already has a strategy attached."""
+    return _double_sync_error(f"{type(module).__name__} around a model that is attached")
 
 
-def _refusal(what: str) -> StrategyError:
+def _double_sync_error(wrapper_description: str) -> StrategyError:
     return StrategyError(
-        f"{what} exchanges gradients already, and the strategy would exchange them once more.\n"
+        f"{wrapper_description} exchanges gradients already, and the strategy would exchange them once more.\n"
         "  give attach the plain model, and call that one in the loop too: leave out DistributedDataParallel, FSDP and "
         "fully_shard; with Accelerate or Lightning Fabric, do not hand the model to prepare() or setup()"
     )
 
 
-def refuse_communicating(optimizer: Optimizer) -> None:
-    """StrategyError if an optimizer holds a process group, as those do that exchange in their steps."""
-    parts = [optimizer, *(value for value in vars(optimizer).values() if hasattr(value, "__dict__"))]
-    if any(_holds_group(part) for part in parts):
+def check_optimizer_not_distributed(optimizer: Optimizer) -> None:
+    """Raise `StrategyError` if the optimizer holds a process group, a sign that its step communicates."""
+    objects = [optimizer, *(value for value in vars(optimizer).values() if hasattr(value, "__dict__"))]
+    if any(_holds_process_group(obj) for obj in objects):
         raise StrategyError(
             f"{type(optimizer).__name__} communicates with other ranks in step(), and so would the strategy.\n"
             "  give attach a plain optimizer, such as the one that it is made of"
         )
 
 
-def _wrappers() -> tuple[type, ...]:
-    """The wrappers of PyTorch that exchange; what was never imported has no instances."""
+def _parallel_wrapper_types() -> tuple[type, ...]:
+    """Return PyTorch's parallel wrapper classes. FSDP is included only if it has been imported."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     names = ("FullyShardedDataParallel", "FSDPModule")
     return (DistributedDataParallel, DataParallel, *(getattr(fsdp, name) for name in names if hasattr(fsdp, name)))
 
 
-def _inside(model: nn.Module) -> Iterator[str]:
-    wrappers = _wrappers()
+def _find_inner_wrappers(model: nn.Module) -> Iterator[str]:
+    wrappers = _parallel_wrapper_types()
     for name, module in model.named_modules():
-        where = f"in the model's part {name!r}" if name else "around the model"
+        location = f"in the model's part {name!r}" if name else "around the model"
         if isinstance(module, wrappers):
-            yield f"{_named(module, wrappers)} {where}"
+            yield f"{_wrapper_name(module, wrappers)} {location}"
         if managed_by_fsdp(module):
-            yield f"FSDP {where}"
+            yield f"FSDP {location}"
     for name, parameter in model.named_parameters():
         if _is_dtensor(parameter):
             yield f"PyTorch's DTensor, of which the parameter {name!r} is one,"
 
 
-def _named(module: object, kinds: tuple[type, ...]) -> str:
-    """The wrapper by the name that people know: `fully_shard` makes a class of its own for each module."""
-    name = next(kind.__name__ for kind in kinds if isinstance(module, kind))
+def _wrapper_name(module: object, classes: tuple[type, ...]) -> str:
+    """Return the wrapper's familiar name, rather than the class that `fully_shard` creates per module."""
+    name = next(cls.__name__ for cls in classes if isinstance(module, cls))
     return "fully_shard" if name == "FSDPModule" else name
 
 
 def _is_dtensor(parameter: Tensor) -> bool:
-    tensors = sys.modules.get("torch.distributed.tensor")
-    return tensors is not None and isinstance(parameter, tensors.DTensor)
+    dtensor_module = sys.modules.get("torch.distributed.tensor")
+    return dtensor_module is not None and isinstance(parameter, dtensor_module.DTensor)
 
 
-def _around(model: nn.Module) -> str | None:
-    kept = {id(parameter) for parameter in model.parameters() if _node_is_kept(parameter)}
-    if not kept:
+def _find_outer_wrapper(model: nn.Module) -> str | None:
+    hooked_param_ids = {id(parameter) for parameter in model.parameters() if _has_live_grad_accumulator(parameter)}
+    if not hooked_param_ids:
         return None
-    own, wrappers = set(map(id, model.modules())), _wrappers()
-    for thing in gc.get_objects():
-        # By its type: `isinstance` would ask proxies and lazy modules, which may do anything then.
-        if not issubclass(type(thing), nn.Module | Optimizer) or id(thing) in own:
+    submodule_ids, wrappers = set(map(id, model.modules())), _parallel_wrapper_types()
+    for obj in gc.get_objects():
+        # Avoid `isinstance`, which can run arbitrary code on proxies and lazy modules.
+        if not issubclass(type(obj), nn.Module | Optimizer) or id(obj) in submodule_ids:
             continue
-        talks = issubclass(type(thing), wrappers) or _holds_group(thing) or _holds_nodes(thing)
-        if talks and kept & set(_parameters(thing)):
-            return f"{type(thing).__name__} around the model"
+        communicates = issubclass(type(obj), wrappers) or _holds_process_group(obj) or _holds_grad_accumulators(obj)
+        if communicates and hooked_param_ids & set(_parameter_ids(obj)):
+            return f"{type(obj).__name__} around the model"
     return None
 
 
-def _node_is_kept(parameter: Tensor) -> bool:
-    """Whether anything keeps the node that accumulates the parameter's gradient: a wrapper, or a graph that lives."""
+def _has_live_grad_accumulator(parameter: Tensor) -> bool:
+    """Return whether a wrapper or a live graph holds the parameter's `AccumulateGrad` node."""
     if not parameter.requires_grad:
         return False
     first: Any = get_gradient_edge(parameter).node
-    first.metadata[_MARK] = True
+    first.metadata[_NODE_MARKER] = True
     del first
     second: Any = get_gradient_edge(parameter).node
-    return second.metadata.pop(_MARK, None) is not None
+    return second.metadata.pop(_NODE_MARKER, None) is not None
 
 
-def _parameters(thing: Any) -> Iterator[int]:
-    """Identities of the parameters of a module or optimizer, which may be half made or half gone."""
+def _parameter_ids(obj: Any) -> Iterator[int]:
+    """Yield the parameter ids of a module or optimizer, which may be partly constructed or destroyed."""
     try:
-        groups = [{"params": thing.parameters()}] if isinstance(thing, nn.Module) else thing.param_groups
+        groups = [{"params": obj.parameters()}] if isinstance(obj, nn.Module) else obj.param_groups
         yield from (id(parameter) for group in groups for parameter in group["params"])
     except (AttributeError, KeyError, TypeError):
         return
 
 
-def _holds_group(thing: Any) -> bool:
-    meshes = sys.modules.get("torch.distributed.device_mesh")
-    kinds = (dist.ProcessGroup, *([meshes.DeviceMesh] if meshes else []))
-    return any(isinstance(value, kinds) for value in vars(thing).values())
+def _holds_process_group(obj: Any) -> bool:
+    mesh_module = sys.modules.get("torch.distributed.device_mesh")
+    classes = (dist.ProcessGroup, *([mesh_module.DeviceMesh] if mesh_module else []))
+    return any(isinstance(value, classes) for value in vars(obj).values())
 
 
-def _holds_nodes(thing: Any) -> bool:
-    """Whether it keeps a list of nodes that accumulate gradients, to have hooks on them."""
-    lists = [value for value in vars(thing).values() if type(value) is list]
+def _holds_grad_accumulators(obj: Any) -> bool:
+    """Return whether `obj` stores a list of `AccumulateGrad` nodes, as is needed to hook them."""
+    lists = [value for value in vars(obj).values() if type(value) is list]
     return any(type(item).__name__ == "AccumulateGrad" for items in lists for item in items[:1])

@@ -1,12 +1,14 @@
-"""Neighbouring modules in groups, and when in forward the parameters of each group are first needed.
+"""Groups consecutive modules and tracks when the forward pass first needs each group's parameters.
 
-    groups       modules that own trainable parameters, in registration order; a shared parameter at its first owner
-    needed at    the parameters of a module: before it runs
-                 of one that does not run by itself (a ParameterList, the output projection of attention): before the
-                 nearest module around it that runs, or at once where there is none. The first step shows it.
+Groups consist of modules that own trainable parameters, in registration order. A shared parameter belongs to its first
+owner.
 
-What is needed early is only ever asked for too early, never too late, with one exception: a module that reads the
-parameters of another one, before that other one runs, in forward.
+A module's parameters are needed just before it runs. Some modules are never called (a `ParameterList`, the output
+projection of attention). Their parameters are needed before the nearest ancestor that is called, or immediately if
+there is none. The first step reveals which modules are called.
+
+A group may be requested too early but never too late, unless a module reads another module's parameters before that
+module has run.
 """
 
 from __future__ import annotations
@@ -19,128 +21,127 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 
-def group_neighbours(
-    sizes: Sequence[int], kinds: Sequence[Hashable], *, threshold: int | None = None, count: int | None = None
+def group_consecutive(
+    sizes: Sequence[int], keys: Sequence[Hashable], *, threshold: int | None = None, count: int | None = None
 ) -> list[list[int]]:
-    """Put neighbours into groups, from the first on.
+    """Greedily group consecutive items and return the indices in each group.
 
-        a group takes the next one while  size(group) + size(next) < threshold  and it has fewer than `count`
-
-    What is larger than the threshold has a group of its own.
+    A group takes the next item while `size(group) + size(next) < threshold` and it has fewer than `count` items. An
+    item larger than the threshold forms its own group.
 
     Args:
-        sizes: bytes.
-        kinds: what must not be mixed in a group.
-        threshold: bytes; None is no limit.
-        count: members of a group; None is no limit.
+        sizes: Size of each item in bytes.
+        keys: Items with different keys never share a group.
+        threshold: Size limit in bytes, or None for no limit.
+        count: Maximum items per group, or None for no limit.
 
     Example:
-        >>> group_neighbours([4, 4, 4, 20, 4], "aaaaa", threshold=10)
+        >>> group_consecutive([4, 4, 4, 20, 4], "aaaaa", threshold=10)
         [[0, 1], [2], [3], [4]]
     """
     groups: list[list[int]] = []
-    filled = 0
+    group_bytes = 0
     for index, size in enumerate(sizes):
         current = groups[-1] if groups else []
-        fits = (threshold is None or filled + size < threshold) and (count is None or len(current) < count)
-        if current and fits and kinds[index] == kinds[current[-1]]:
+        fits = (threshold is None or group_bytes + size < threshold) and (count is None or len(current) < count)
+        if current and fits and keys[index] == keys[current[-1]]:
             current.append(index)
-            filled += size
+            group_bytes += size
         else:
             groups.append([index])
-            filled = size
+            group_bytes = size
     return groups
 
 
-def owned_parameters(model: nn.Module) -> list[tuple[nn.Parameter, ...]]:
-    """The trainable parameters of each module that owns some, in registration order.
+def parameters_per_module(model: nn.Module) -> list[tuple[nn.Parameter, ...]]:
+    """Return the trainable parameters owned by each module, in registration order.
 
-    A shared one is at its first owner; a module with several data types or devices counts once for each.
+    A shared parameter is listed under its first owner. A module has one entry per dtype and device.
     """
     seen: set[nn.Parameter] = set()
     owned: list[tuple[nn.Parameter, ...]] = []
     for module in model.modules():
-        kinds: dict[Hashable, list[nn.Parameter]] = {}
+        by_dtype_device: dict[Hashable, list[nn.Parameter]] = {}
         for parameter in module.parameters(recurse=False):
             if parameter.requires_grad and parameter not in seen:
                 seen.add(parameter)
-                kinds.setdefault((parameter.dtype, parameter.device), []).append(parameter)
-        owned += map(tuple, kinds.values())
+                by_dtype_device.setdefault((parameter.dtype, parameter.device), []).append(parameter)
+        owned += map(tuple, by_dtype_device.values())
     return owned
 
 
-class FirstUse:
-    """Says, in every forward, which group is needed next.
+class ForwardUseTracker:
+    """Invokes a callback during forward just before each parameter group is needed.
 
     Args:
-        model: whose forward is watched, by hooks on its modules; in evaluation, `eval()` without gradients, they rest.
-        need: told the number of a group, before a module runs that needs it and perhaps some with lower numbers.
+        model: Model to hook. The hooks do nothing in `eval()` mode with gradients disabled.
+        on_group_needed: Called with a group index before a module runs that needs this group and possibly earlier ones.
     """
 
-    def __init__(self, model: nn.Module, need: Callable[[int], None]) -> None:
-        self._need = need
+    def __init__(self, model: nn.Module, on_group_needed: Callable[[int], None]) -> None:
+        self._on_group_needed = on_group_needed
         self._modules: dict[str, nn.Module] = dict(model.named_modules())
-        self._holders: dict[nn.Parameter, list[nn.Module]] = {}
+        self._trigger_modules: dict[nn.Parameter, list[nn.Module]] = {}
         for module in self._modules.values():
             for parameter in module.parameters(recurse=False):
-                self._holders.setdefault(parameter, []).append(module)
+                self._trigger_modules.setdefault(parameter, []).append(module)
         self._group_of: Mapping[nn.Parameter, int] = {}
-        self._needed: dict[nn.Module, int] = {}
-        self._ran: set[nn.Module] = set()  # in this step
-        self._learned = False
+        self._group_by_module: dict[nn.Module, int] = {}
+        self._called_modules: set[nn.Module] = set()  # in this step
+        self._first_step_done = False
         self._hooks: dict[nn.Module, RemovableHandle] = {
-            module: module.register_forward_pre_hook(self._runs) for module in self._modules.values()
+            module: module.register_forward_pre_hook(self._forward_pre_hook) for module in self._modules.values()
         }
-        self.at_once = -1
-        """The last group that no module announces: needed as soon as it can be had."""
+        self.last_untriggered_group = -1
+        """Highest group index that no module hook requests, or -1. It is needed as soon as it is available."""
 
-    def assign(self, group_of: Mapping[nn.Parameter, int]) -> None:
-        """The parameters are in these groups from now on."""
-        self._group_of, self._needed, self.at_once = group_of, {}, -1
+    def assign_groups(self, group_of: Mapping[nn.Parameter, int]) -> None:
+        """Set the group index of each parameter."""
+        self._group_of, self._group_by_module, self.last_untriggered_group = group_of, {}, -1
         for parameter, group in group_of.items():
-            for module in self._holders[parameter]:
-                self._needed[module] = max(group, self._needed.get(module, -1))
-            if not self._holders[parameter]:
-                self.at_once = max(group, self.at_once)
+            for module in self._trigger_modules[parameter]:
+                self._group_by_module[module] = max(group, self._group_by_module.get(module, -1))
+            if not self._trigger_modules[parameter]:
+                self.last_untriggered_group = max(group, self.last_untriggered_group)
 
-    def announced(self, parameter: nn.Parameter) -> bool:
-        """Whether a module that stands for this parameter has run in this step; in the first step nobody knows."""
-        holders = self._holders[parameter]
-        return not (self._learned and holders) or not self._ran.isdisjoint(holders)
+    def was_requested(self, parameter: nn.Parameter) -> bool:
+        """Return whether a module that requests `parameter` has run in this step. Always True in the first step."""
+        triggers = self._trigger_modules[parameter]
+        return not (self._first_step_done and triggers) or not self._called_modules.isdisjoint(triggers)
 
     def end_step(self, used: Iterable[nn.Parameter]) -> None:
-        """A step is over; the first one shows for which of the parameters that it used other modules stand."""
-        if not self._learned:
-            self._learned = True
-            self._learn(used)
-        self._ran.clear()
+        """Reset for the next step. After the first step, assign parameters of uncalled modules to their ancestors."""
+        if not self._first_step_done:
+            self._first_step_done = True
+            self._resolve_trigger_modules(used)
+        self._called_modules.clear()
 
-    def _learn(self, used: Iterable[nn.Parameter]) -> None:
+    def _resolve_trigger_modules(self, used: Iterable[nn.Parameter]) -> None:
         names = {module: name for name, module in self._modules.items()}
         for parameter in used:
-            holders = self._holders[parameter]
-            if self._ran.isdisjoint(holders):
-                around = [self._around(names[module]) for module in holders]
-                self._holders[parameter] = [module for module in around if module is not None]
-        self.assign(self._group_of)
-        for module in [module for module in self._hooks if module not in self._needed]:
+            triggers = self._trigger_modules[parameter]
+            if self._called_modules.isdisjoint(triggers):
+                ancestors = [self._nearest_called_ancestor(names[module]) for module in triggers]
+                self._trigger_modules[parameter] = [module for module in ancestors if module is not None]
+        self.assign_groups(self._group_of)
+        for module in [module for module in self._hooks if module not in self._group_by_module]:
             self._hooks.pop(module).remove()
 
-    def _around(self, name: str) -> nn.Module | None:
-        """The nearest module around one that ran."""
+    def _nearest_called_ancestor(self, name: str) -> nn.Module | None:
+        """Return the nearest ancestor of the named module that ran in this step, or None."""
         while name:
             name = name.rpartition(".")[0]
-            if self._modules[name] in self._ran:
+            if self._modules[name] in self._called_modules:
                 return self._modules[name]
         return None
 
-    def _runs(self, module: nn.Module, inputs: Any) -> None:
-        # A re-entrant checkpoint runs forward without gradients, too: that is training, and needs what training needs.
+    def _forward_pre_hook(self, module: nn.Module, inputs: Any) -> None:
+        # Reentrant checkpointing also runs forward under no_grad, but that is still training.
         if not (torch.is_grad_enabled() or module.training):
             return
-        self._ran.add(module)
-        if module in self._needed:
-            self._need(self._needed[module])
+        self._called_modules.add(module)
+        if module in self._group_by_module:
+            self._on_group_needed(self._group_by_module[module])
 
     def close(self) -> None:
         """Remove all hooks."""

@@ -1,4 +1,4 @@
-"""`Facade`: an optimizer that shows another one and steps in its own way; and what is inside of optimizers like it."""
+"""An optimizer wrapper that overrides `step()`, and functions that unwrap optimizers."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from torch.optim import Optimizer
 from geartrain.common.errors import StrategyError
 
 
-class Facade(Optimizer):
-    """Shows `wrapped`: the same groups, state, defaults and names, whoever changes them. Only `step` differs.
+class OptimizerWrapper(Optimizer):
+    """Forwards everything except `step()` to another optimizer.
 
-    A real `Optimizer`, for learning-rate schedulers and gradient scalers ask for one, and an instance of the wrapped
-    one's class for `isinstance`. It has no state of its own, so a scheduler made from either of the two works for both.
+    It subclasses `Optimizer` because LR schedulers and gradient scalers require that, and passes `isinstance` checks
+    for the wrapped class. It has no state of its own, so a scheduler built on either optimizer works for both.
 
     Args:
-        wrapped: the optimizer that is shown.
-        step: what `step(closure)` does.
+        wrapped: The optimizer to forward to.
+        step: Implementation of `step(closure)`.
     """
 
     def __init__(self, wrapped: Optimizer, step: Callable[[Callable[[], Any] | None], Any]) -> None:
-        # Not the constructor of the base class: it would make groups of its own.
-        self.wrapped, self._own_step = wrapped, step
+        # Skip Optimizer.__init__, which would create separate parameter groups.
+        self.wrapped, self._step_fn = wrapped, step
 
     def __getattr__(self, name: str) -> Any:
-        # What is not found here, the tables of hooks too, is the wrapped optimizer's.
+        # Forward all other attributes, including the hook registries.
         if name == "wrapped":
             raise AttributeError(name)
         return getattr(self.wrapped, name)
@@ -48,7 +48,7 @@ class Facade(Optimizer):
         return self.wrapped.defaults
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        return self._own_step(closure)
+        return self._step_fn(closure)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.wrapped.zero_grad(set_to_none)
@@ -72,25 +72,25 @@ class Facade(Optimizer):
         self.__dict__.update(state)
 
 
-def behind_facade(optimizer: Optimizer) -> Optimizer:
-    """The optimizer that a facade shows; any other is returned as it is."""
-    return optimizer.wrapped if type(optimizer) is Facade else optimizer
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer inside an `OptimizerWrapper`, or `optimizer` itself if it is not one."""
+    return optimizer.wrapped if type(optimizer) is OptimizerWrapper else optimizer
 
 
-def stepping(optimizer: Optimizer) -> Optimizer:
-    """The optimizer that takes the steps: the one inside, where Accelerate or Lightning Fabric has wrapped it.
+def innermost_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer that updates the parameters, unwrapping Accelerate and Lightning Fabric too.
 
-    Such a wrapper has no parameters of its own and calls the one inside when a step is due. Its own `step` may do
-    nothing, so only the one inside tells of steps.
+    Their wrappers own no parameters and may skip a `step()` call, so only the inner optimizer's hooks report real
+    steps.
     """
-    found: Any = behind_facade(optimizer)
-    while "param_groups" not in vars(found):
-        inner = getattr(found, "optimizer", None)
-        if not isinstance(inner, Optimizer) or inner is found:
+    current: Any = unwrap_optimizer(optimizer)
+    while "param_groups" not in vars(current):
+        inner = getattr(current, "optimizer", None)
+        if not isinstance(inner, Optimizer) or inner is current:
             raise StrategyError(
                 f"{type(optimizer).__name__} has no parameters, and its `optimizer` attribute is not an optimizer.\n"
                 "  give attach the plain optimizer"
             )
-        found = inner
-    known: Optimizer = found
-    return known
+        current = inner
+    innermost: Optimizer = current
+    return innermost

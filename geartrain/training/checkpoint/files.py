@@ -1,8 +1,8 @@
-"""The files of a run's checkpoints: found, checked against their checksums, and read.
+"""Finding, verifying and reading checkpoint files.
 
-FOLDER/step-00000020/checkpoint.json      which run it is of, and the checksum of every other file; written last
-FOLDER/step-00000020/rank-000/            the state of a rank, one checkpoint of its own
-FOLDER/log/00000020-000.pickle            what the rank wrote down since the checkpoint before
+FOLDER/step-00000020/checkpoint.json    run identity and checksums of all other files; written last
+FOLDER/step-00000020/rank-000/          one rank's state, as a standalone PyTorch checkpoint
+FOLDER/log/00000020-000.pickle          the rank's log since the previous checkpoint
 """
 
 from __future__ import annotations
@@ -18,31 +18,31 @@ from pickle import UnpicklingError
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import checked
-from geartrain.perf.trace.files import read_sealed
-from geartrain.perf.trace.joining import Part, joined, read_part
+from geartrain.common.read import validate_dataclass
+from geartrain.perf.trace.files import read_checksummed_json
 from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.log_segments import LogSegment, load_log_segment, merge_log_segments
 from geartrain.training.core.strategy import Strategy
 
-FORMAT = 2
-"""Version of the layout."""
+FORMAT_VERSION = 2
+"""Version of the checkpoint folder layout."""
 
-INFO, LOG = "checkpoint.json", "log"
+METADATA_FILE, LOG_DIR = "checkpoint.json", "log"
 
 
 @dataclass(frozen=True)
-class Saved:
-    """What `checkpoint.json` says.
+class CheckpointMetadata:
+    """The contents of `checkpoint.json`.
 
     Attributes:
-        step: steps that had been taken.
-        run: what makes a run this one and no other.
-        num_workers, num_services: who saved; lost workers are left out.
-        moment: on the run's clock.
-        process: 0 if the process that wrote it began the run, 1 if it had gone on once, ...
-        ranks: of those who saved, workers first.
-        state: checksum of each file of the ranks' states, by its name below the checkpoint.
-        log: checksum of each part of the log since the run began, by its name in the folder of logs.
+        step: Number of completed training steps.
+        run: Values that identify the run, such as strategy, task and seed.
+        num_workers, num_services: Number of ranks that saved. Lost workers are not counted.
+        moment: Time of the checkpoint on the run's clock, in seconds.
+        process: Number of times the run had been resumed before this checkpoint.
+        ranks: Ranks that saved, workers first.
+        state: Checksum of each state file, by path relative to the checkpoint.
+        log: Checksum of each log segment since the start of the run, by file name.
     """
 
     path: Path
@@ -56,16 +56,16 @@ class Saved:
     state: Mapping[str, str]
     log: Mapping[str, str]
 
-    def folder_of(self, position: int) -> Path:
-        """The state of one of those who saved, in their order."""
+    def state_folder(self, position: int) -> Path:
+        """Return the folder holding the state of `ranks[position]`."""
         return rank_folder(self.path, self.ranks[position])
 
-    def check(self, run: Mapping[str, Any], strategy: Strategy, num_workers: int, num_services: int) -> None:
-        """Refuse to go on with another run, or with another number of workers where that means nothing."""
-        different = [f"{key} {self.run.get(key)!r}, here {run[key]!r}" for key in run if self.run.get(key) != run[key]]
-        if different:
+    def check_resumable(self, run: Mapping[str, Any], strategy: Strategy, num_workers: int, num_services: int) -> None:
+        """Raise `ConfigurationError` if the checkpoint is from another run or cannot be resumed at this size."""
+        mismatches = [f"{key} {self.run.get(key)!r}, here {run[key]!r}" for key in run if self.run.get(key) != run[key]]
+        if mismatches:
             raise ConfigurationError(
-                f"the checkpoint {str(self.path)!r} is of another run: {'; '.join(different)}.\n"
+                f"the checkpoint {str(self.path)!r} is of another run: {'; '.join(mismatches)}.\n"
                 "  continue with the options that it was made with, or start a new one in another folder"
             )
         if num_workers != self.num_workers and strategy.on_resize == "refused":
@@ -79,40 +79,47 @@ class Saved:
                 f"the checkpoint {str(self.path)!r} has {self.num_services} service(s), and {num_services} would run"
             )
 
-    def check_files(self, position: int | None = None) -> None:
-        """ConfigurationError that names the first file which is not as it was written; of one who saved, or of all."""
-        start = "" if position is None else f"{self.folder_of(position).name}/"
+    def verify_checksums(self, position: int | None = None) -> None:
+        """Raise `ConfigurationError` for the first corrupt state file of `ranks[position]`, or of any rank."""
+        prefix = "" if position is None else f"{self.state_folder(position).name}/"
         for name, checksum in self.state.items():
-            if name.startswith(start) and checksum_of(self.path / name) != checksum:
+            if name.startswith(prefix) and file_checksum(self.path / name) != checksum:
                 raise ConfigurationError(
                     f"the checkpoint {str(self.path)!r} is damaged: {name} is not as it was written\n"
                     "  resume from the one before it"
                 )
 
 
-def read_info(checkpoint: Path) -> Saved:
-    """What a checkpoint says of itself; ConfigurationError when it is none, or damaged."""
-    info, what = read_sealed(checkpoint / INFO, "checkpoint"), "checkpoint that can be resumed"
-    if info.pop("format", None) != FORMAT:
-        raise ConfigurationError(f"{str(checkpoint)!r} is not a {what}: it is of another version of geartrain")
-    saved = checked(Saved, {**info, "path": checkpoint}, repr(str(checkpoint)), what, ConfigurationError)
-    if len(saved.ranks) != saved.num_workers + saved.num_services or saved.num_workers < 1:
-        raise ConfigurationError(f"{str(checkpoint)!r} is not a {what}: it contradicts itself on the number of ranks")
-    return saved
+def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
+    """Read a checkpoint's metadata. Raises `ConfigurationError` if it is missing or corrupt."""
+    info, description = (
+        read_checksummed_json(checkpoint / METADATA_FILE, "checkpoint"),
+        "checkpoint that can be resumed",
+    )
+    if info.pop("format", None) != FORMAT_VERSION:
+        raise ConfigurationError(f"{str(checkpoint)!r} is not a {description}: it is of another version of geartrain")
+    metadata = validate_dataclass(
+        CheckpointMetadata, {**info, "path": checkpoint}, repr(str(checkpoint)), description, ConfigurationError
+    )
+    if len(metadata.ranks) != metadata.num_workers + metadata.num_services or metadata.num_workers < 1:
+        raise ConfigurationError(
+            f"{str(checkpoint)!r} is not a {description}: it contradicts itself on the number of ranks"
+        )
+    return metadata
 
 
-def checkpoints(folder: Path) -> list[Path]:
-    """The complete ones in a run's folder, oldest first."""
-    there = [path for path in folder.glob("step-*") if (path / INFO).is_file()]
-    return sorted(path for path in there if path.name.removeprefix("step-").isdigit())
+def list_checkpoints(folder: Path) -> list[Path]:
+    """Return the complete checkpoints in `folder`, oldest first."""
+    candidates = [path for path in folder.glob("step-*") if (path / METADATA_FILE).is_file()]
+    return sorted(path for path in candidates if path.name.removeprefix("step-").isdigit())
 
 
-def last_sound(folder: Path) -> tuple[Path | None, tuple[str, ...]]:
-    """The last checkpoint whose files are all as they were written, and what is wrong with those after it."""
+def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ...]]:
+    """Return the newest checkpoint with valid checksums, and an error message for each newer one."""
     problems: list[str] = []
-    for path in reversed(checkpoints(folder)):
+    for path in reversed(list_checkpoints(folder)):
         try:
-            read_info(path).check_files()
+            read_checkpoint_metadata(path).verify_checksums()
         except ConfigurationError as error:
             problems.append(str(error).splitlines()[0])
             continue
@@ -120,16 +127,18 @@ def last_sound(folder: Path) -> tuple[Path | None, tuple[str, ...]]:
     return None, tuple(problems)
 
 
-def latest(folder: Path) -> Path | None:
-    """The last sound checkpoint in a run's folder, with a warning for each damaged one after it; None without any."""
-    found, problems = last_sound(folder)
+def latest_checkpoint(folder: Path) -> Path | None:
+    """Return the newest valid checkpoint in `folder`, or None. Warns about each newer, corrupt one."""
+    checkpoint, problems = find_last_valid_checkpoint(folder)
     for problem in problems:
-        warnings.warn(f"{problem}; {'the one before it is used' if found else 'there is none before it'}", stacklevel=2)
-    return found
+        warnings.warn(
+            f"{problem}; {'the one before it is used' if checkpoint else 'there is none before it'}", stacklevel=2
+        )
+    return checkpoint
 
 
-def checksum_of(path: Path) -> str:
-    """Of a file's content; "" where it cannot be read, or is no regular file, which may have no end."""
+def file_checksum(path: Path) -> str:
+    """Return a file's SHA-256 digest, or "" if it is unreadable or not a regular file (which may be endless)."""
     try:
         if not path.is_file():
             return ""
@@ -139,93 +148,98 @@ def checksum_of(path: Path) -> str:
         return ""
 
 
-def checksums(folder: Path, below: Path) -> dict[str, str]:
-    """Of every file in a folder, by its name below another one."""
+def folder_checksums(folder: Path, relative_to: Path) -> dict[str, str]:
+    """Return the checksum of every file under `folder`, keyed by its path relative to `relative_to`."""
     files = sorted(path for path in folder.rglob("*") if path.is_file())
-    return {path.relative_to(below).as_posix(): checksum_of(path) for path in files}
+    return {path.relative_to(relative_to).as_posix(): file_checksum(path) for path in files}
 
 
-# --- the record of a run that was ended ------------------------------------------------------------------------------
+# --- logs of resumed runs ---
 
 
-def whole_record(record: RunRecord, saved: Saved | None) -> tuple[RunRecord, tuple[str, ...]]:
-    """The record of a run with what its earlier processes wrote down, if they had as many workers.
+def merge_earlier_logs(record: RunRecord, metadata: CheckpointMetadata | None) -> tuple[RunRecord, tuple[str, ...]]:
+    """Prepend the logs saved before a resume to `record`, if the number of ranks did not change.
 
     Args:
-        saved: the checkpoint that it went on from, read before that: the run may have removed it since.
+        metadata: The checkpoint the run resumed from. Read it before the run, which may delete it.
 
-    Returns the record, and what is missing from it: parts of the log may be damaged.
+    Returns:
+        The merged record, and messages about corrupt log segments that were left out.
     """
-    if saved is None or saved.num_workers + saved.num_services != len(record.logs):
+    if metadata is None or metadata.num_workers + metadata.num_services != len(record.logs):
         return record, ()
-    present = Counter(int(step) for step, _, _ in (name.partition("-") for name in saved.log) if step.isdecimal())
-    if any(count != len(record.logs) for count in present.values()):  # some were lost on the way
+    ranks_per_step = Counter(
+        int(step) for step, _, _ in (name.partition("-") for name in metadata.log) if step.isdecimal()
+    )
+    if any(count != len(record.logs) for count in ranks_per_step.values()):  # some ranks were lost
         return record, ()
-    cuts, problem = _sound_cuts(saved, sorted(present, reverse=True), len(record.logs))
+    segments, problem = _read_valid_log_segments(metadata, sorted(ranks_per_step, reverse=True), len(record.logs))
     try:
-        return joined(cuts, saved.moment, record), () if problem is None else (problem,)
+        return merge_log_segments(segments, metadata.moment, record), () if problem is None else (problem,)
     except (AttributeError, TypeError, ValueError, LookupError) as error:
-        return record, (f"the log in {str(saved.path.parent / LOG)!r} is damaged and was left out: {error}",)
+        return record, (f"the log in {str(metadata.path.parent / LOG_DIR)!r} is damaged and was left out: {error}",)
 
 
-def _sound_cuts(saved: Saved, steps: Sequence[int], num_ranks: int) -> tuple[list[Sequence[Part]], str | None]:
-    """What all ranks wrote down between checkpoints, from the last part that is damaged on; and its name."""
-    logs = saved.path.parent / LOG
-    cuts: list[Sequence[Part]] = []
+def _read_valid_log_segments(
+    metadata: CheckpointMetadata, steps: Sequence[int], num_ranks: int
+) -> tuple[list[Sequence[LogSegment]], str | None]:
+    """Return the log segments of all ranks after the last corrupt one, and a message naming that one."""
+    logs = metadata.path.parent / LOG_DIR
+    segments: list[Sequence[LogSegment]] = []
     for step in steps:
-        parts = []
+        rank_segments = []
         for rank in range(num_ranks):
-            path = part_path(logs, step, rank)
+            path = log_segment_path(logs, step, rank)
             try:
-                if checksum_of(path) != saved.log.get(path.name):
+                if file_checksum(path) != metadata.log.get(path.name):
                     raise UnpicklingError("it is not as it was written")
-                parts.append(read_part(path.read_bytes()))
+                rank_segments.append(load_log_segment(path.read_bytes()))
             except (OSError, UnpicklingError):
-                return cuts[::-1], (
+                return segments[::-1], (
                     f"the log {str(path)!r} is damaged or gone: the first {step} steps are missing from times, bytes "
                     "and the number of steps"
                 )
-        cuts.append(parts)
-    return cuts[::-1], None
+        segments.append(rank_segments)
+    return segments[::-1], None
 
 
-# --- names, and what goes --------------------------------------------------------------------------------------------
+# --- paths and cleanup ---
 
 
 def rank_folder(checkpoint: Path, rank: int) -> Path:
-    """Where the state of a rank lies."""
+    """Return the folder for one rank's state within a checkpoint."""
     return checkpoint / f"rank-{rank:03d}"
 
 
-def complete(folder: Path, steps: int) -> Path:
-    """The checkpoint after so many steps."""
+def checkpoint_path(folder: Path, steps: int) -> Path:
+    """Return the path of the checkpoint taken after `steps` steps."""
     return folder / f"step-{steps:08d}"
 
 
-def unfinished(folder: Path, steps: int) -> Path:
-    """The same while it is being written."""
+def temp_checkpoint_path(folder: Path, steps: int) -> Path:
+    """Return the temporary path that a checkpoint has while it is being written."""
     return folder / f".step-{steps:08d}"
 
 
-def part_path(logs: Path, steps: int, rank: int) -> Path:
-    """What a rank wrote down up to a checkpoint."""
+def log_segment_path(logs: Path, steps: int, rank: int) -> Path:
+    """Return the path of a rank's log segment that ends at the checkpoint after `steps` steps."""
     return logs / f"{steps:08d}-{rank:03d}.pickle"
 
 
-def remove(checkpoint: Path) -> None:
-    """First under a name that nobody takes for a checkpoint."""
-    gone = checkpoint.with_name(f".gone-{checkpoint.name}")
-    checkpoint.rename(gone)
-    shutil.rmtree(gone)
+def remove_checkpoint(checkpoint: Path) -> None:
+    """Delete a checkpoint, renaming it first so that a partly deleted one is never loaded."""
+    trash_path = checkpoint.with_name(f".gone-{checkpoint.name}")
+    checkpoint.rename(trash_path)
+    shutil.rmtree(trash_path)
 
 
-def forget(folder: Path, steps: int) -> None:
-    """Remove what is there of later steps than these, and what was never finished."""
+def remove_checkpoints_after(folder: Path, steps: int) -> None:
+    """Delete checkpoints and logs later than `steps`, and all incomplete checkpoints."""
     for path in [*folder.glob(".step-*"), *folder.glob(".gone-*")]:
         shutil.rmtree(path)
-    for path in checkpoints(folder):
+    for path in list_checkpoints(folder):
         if int(path.name.removeprefix("step-")) > steps:
-            remove(path)
-    for path in (folder / LOG).glob("*.pickle"):
+            remove_checkpoint(path)
+    for path in (folder / LOG_DIR).glob("*.pickle"):
         if int(path.name.split("-")[0]) > steps:
             path.unlink()

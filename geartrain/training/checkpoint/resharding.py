@@ -1,4 +1,4 @@
-"""What workers have left over, handed on to another number of workers: nothing is lost, and nothing counts twice."""
+"""Redistributes gradient residuals over a different number of workers, preserving their sum."""
 
 from __future__ import annotations
 
@@ -9,38 +9,38 @@ import torch
 from torch import Tensor
 
 
-def handed_on(states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-    """The state of a worker that trains a task with an exchange of gradients, for another number of workers.
+def reshard_exchange_state(states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
+    """Return a `TaskWorker` state for `rank` after resizing, with gradient residuals redistributed.
 
     Args:
-        states: of all workers, in rank order; see `BucketExchange.state_dict`.
+        states: Saved states of all workers in rank order; see `BucketExchange.state_dict`.
     """
     state = dict(states[0])
     if exchange := state["attachment"]:
-        theirs = [one["attachment"] for one in states]
-        own = theirs[rank].get("own") if rank < len(theirs) else None
-        left = leftovers([one["left"] for one in theirs], rank, num_workers)
-        state["attachment"] = {**exchange, "left": left, "own": own}
+        exchange_states = [saved["attachment"] for saved in states]
+        rng_state = exchange_states[rank].get("own") if rank < len(exchange_states) else None
+        residuals = reshard_residuals([saved["left"] for saved in exchange_states], rank, num_workers)
+        state["attachment"] = {**exchange, "left": residuals, "own": rng_state}
     return state
 
 
-def leftovers(states: Sequence[Any], rank: int, num_workers: int) -> Any:
-    """What worker `rank` of `num_workers` takes over of sums that each worker keeps for itself.
+def reshard_residuals(states: Sequence[Any], rank: int, num_workers: int) -> Any:
+    """Return the residuals that worker `rank` inherits after resizing to `num_workers`.
 
-    Old worker i hands its own to worker i modulo the new number, so the sum over all workers stays what it was; a
-    worker for whom none is left begins with zeros.
+    Old worker `i` passes its residuals to worker `i % num_workers`, which preserves the sum over all workers. A worker
+    that inherits nothing starts from zeros.
 
     Args:
-        states: nested dicts and lists of tensors and numbers, alike on all workers.
+        states: Each old worker's residuals: nested dicts and lists of tensors and numbers, all of the same structure.
     """
-    mine = [states[old] for old in range(rank, len(states), num_workers)]
-    return _sum(mine) if mine else _sum([states[0]], factor=0)
+    inherited = [states[old_rank] for old_rank in range(rank, len(states), num_workers)]
+    return _sum_nested(inherited) if inherited else _sum_nested([states[0]], factor=0)
 
 
-def _sum(states: Sequence[Any], factor: int = 1) -> Any:
+def _sum_nested(states: Sequence[Any], factor: int = 1) -> Any:
     first = states[0]
     if isinstance(first, dict):
-        return {key: _sum([state[key] for state in states], factor) for key in first}
+        return {key: _sum_nested([state[key] for state in states], factor) for key in first}
     if isinstance(first, list | tuple):
-        return [_sum(parts, factor) for parts in zip(*states, strict=True)]
+        return [_sum_nested(parts, factor) for parts in zip(*states, strict=True)]
     return torch.stack(list(states)).sum(0) * factor if isinstance(first, Tensor) else sum(states) * factor

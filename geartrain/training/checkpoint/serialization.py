@@ -1,8 +1,8 @@
-"""A rank's state in files: nested plain values and tensors, as a checkpoint of `torch.distributed.checkpoint`.
+"""Reads and writes one rank's nested state in the `torch.distributed.checkpoint` format.
 
-Each tensor stands under its path in the state, so that other tools find it; all else is pickled into one more tensor.
-Reading therefore needs no state of the same shape to read into. What is pickled may name plain values only, so that a
-checkpoint from elsewhere cannot run code.
+Each tensor is stored under its key path, so other tools can find it. All other values are pickled into one extra
+tensor, so loading needs no template state. Unpickling is restricted to plain values, so an untrusted checkpoint cannot
+run code.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.write import writing
-from geartrain.perf.trace.plain_pickle import load_plain
+from geartrain.common.write import report_write_errors
+from geartrain.perf.trace.restricted_pickle import restricted_loads
 
-_REST = "everything else"
-_TABLE = {
+_NON_TENSOR_KEY = "everything else"
+_METADATA_ALLOWLIST = {
     "pathlib": ("PosixPath", "WindowsPath", "PurePosixPath", "PureWindowsPath"),
     "torch": ("Size",),
     "torch.distributed.checkpoint.filesystem": ("_StorageInfo",),
@@ -44,117 +44,119 @@ _TABLE = {
     ),
     "torch.serialization": ("_get_layout",),
 }
-"""What PyTorch puts into the table of a checkpoint of tensors."""
+"""Names, by module, that PyTorch pickles into checkpoint metadata."""
 
 
 def write_state(folder: Path, state: Mapping[str, Any]) -> None:
-    """Write nested plain values and tensors: each tensor under its path, all else as one."""
+    """Write a nested structure of tensors and plain values to `folder`."""
     tensors: dict[str, Tensor] = {}
-    rest = pickle.dumps(_pack(state, "", tensors))
+    pickled = pickle.dumps(_pack(state, "", tensors))
     try:
-        load_plain(rest, _is_place)
+        restricted_loads(pickled, _is_tensor_ref)
     except pickle.UnpicklingError as error:
         raise ConfigurationError(
             f"the state of this rank cannot be saved: {error}\n"
             "  let state_dict() give tensors, numbers, text, and lists and dictionaries of them"
         ) from error
-    flat = {**tensors, _REST: torch.frombuffer(bytearray(rest), dtype=torch.uint8)}
-    with writing(folder), _alone():
+    flat = {**tensors, _NON_TENSOR_KEY: torch.frombuffer(bytearray(pickled), dtype=torch.uint8)}
+    with report_write_errors(folder), _suppress_no_dist_warning():
         try:
             save(flat, storage_writer=FileSystemWriter(folder), no_dist=True)
         except CheckpointException as error:
-            raise _cause(error) from error
+            raise _underlying_os_error(error) from error
 
 
 def read_state(folder: Path) -> Any:
-    """What `write_state` wrote; tensors are on the CPU. ConfigurationError when it cannot be read."""
+    """Load a state written by `write_state` onto the CPU. Raises `ConfigurationError` on failure."""
     try:
-        reader = _PlainReader(folder)
+        reader = _SafeMetadataReader(folder)
         flat: dict[str, Any] = {}
-        for name, found in reader.read_metadata().state_dict_metadata.items():
-            if isinstance(found, TensorStorageMetadata):
-                flat[name] = torch.empty(found.size, dtype=found.properties.dtype)
-        with _alone():
+        for name, metadata in reader.read_metadata().state_dict_metadata.items():
+            if isinstance(metadata, TensorStorageMetadata):
+                flat[name] = torch.empty(metadata.size, dtype=metadata.properties.dtype)
+        with _suppress_no_dist_warning():
             planner = DefaultLoadPlanner(flatten_state_dict=False)
             load(flat, storage_reader=reader, planner=planner, no_dist=True)
-        return _unpack(load_plain(flat.pop(_REST).numpy().tobytes(), _is_place), flat)
-    except (Exception, CheckpointException) as error:  # what a damaged one leads to is anybody's guess
-        reason = _cause(error) if isinstance(error, CheckpointException) else error
+        return _unpack(restricted_loads(flat.pop(_NON_TENSOR_KEY).numpy().tobytes(), _is_tensor_ref), flat)
+    except (Exception, CheckpointException) as error:  # a corrupt checkpoint can raise anything
+        reason = _underlying_os_error(error) if isinstance(error, CheckpointException) else error
         raise ConfigurationError(
             f"the state in {str(folder)!r} cannot be read: {reason}\n  resume from another checkpoint of the run"
         ) from error
 
 
-class _PlainReader(FileSystemReader):
-    """Reads the table of a checkpoint, which is pickled too, as plain values."""
+class _SafeMetadataReader(FileSystemReader):
+    """Checkpoint reader that unpickles the metadata with an allowlist."""
 
     def read_metadata(self, *args: Any, **options: Any) -> Metadata:
-        found = load_plain(Path(self.path, ".metadata").read_bytes(), _is_of_table)
-        if not isinstance(found, Metadata):
-            raise pickle.UnpicklingError(f"its table is a {type(found).__name__}")
-        if any(Path(part.relative_path).name != part.relative_path for part in found.storage_data.values()):
+        metadata = restricted_loads(Path(self.path, ".metadata").read_bytes(), _is_allowed_in_metadata)
+        if not isinstance(metadata, Metadata):
+            raise pickle.UnpicklingError(f"its table is a {type(metadata).__name__}")
+        if any(Path(storage.relative_path).name != storage.relative_path for storage in metadata.storage_data.values()):
             raise pickle.UnpicklingError("its table names files of another folder")
-        return found
+        return metadata
 
 
-def _is_of_table(module: str, name: str) -> bool:
-    return name in _TABLE.get(module, ()) or (module == "torch" and isinstance(getattr(torch, name, None), torch.dtype))
+def _is_allowed_in_metadata(module: str, name: str) -> bool:
+    return name in _METADATA_ALLOWLIST.get(module, ()) or (
+        module == "torch" and isinstance(getattr(torch, name, None), torch.dtype)
+    )
 
 
-def _is_place(module: str, name: str) -> bool:
-    return (module, name) == (__name__, _Place.__name__)
+def _is_tensor_ref(module: str, name: str) -> bool:
+    return (module, name) == (__name__, _TensorRef.__name__)
 
 
-def _cause(error: CheckpointException) -> OSError:
-    """What the system said: PyTorch's own writer reports a full disk as something else, on top of it."""
+def _underlying_os_error(error: CheckpointException) -> OSError:
+    """Return the `OSError` behind a checkpoint failure. PyTorch reports a full disk as a different error."""
     failure = next(iter(error.failures.values()))
     first: BaseException | None = failure[0] if isinstance(failure, tuple) else failure
-    found = first
-    while found is not None:
-        if isinstance(found, OSError):
-            return found
-        found = found.__cause__ or found.__context__
+    cause = first
+    while cause is not None:
+        if isinstance(cause, OSError):
+            return cause
+        cause = cause.__cause__ or cause.__context__
     return OSError(f"{type(first).__name__}: {first}")
 
 
 @contextmanager
-def _alone() -> Iterator[None]:
-    """A rank that saves by itself is meant."""
+def _suppress_no_dist_warning() -> Iterator[None]:
+    """Suppress PyTorch's warning about checkpointing without a process group, which is intended here."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="torch.distributed is disabled")
         yield
 
 
 @dataclass(frozen=True)
-class _Place:
-    """Where a tensor was."""
+class _TensorRef:
+    """Placeholder in the pickled state for a tensor that is stored separately."""
 
     name: str
 
 
 def _pack(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     if isinstance(value, Tensor):
-        while path in tensors or path == _REST:
-            path += "'"  # names with dots in them may meet
+        while path in tensors or path == _NON_TENSOR_KEY:
+            path += "'"  # keys that contain dots can collide
         tensors[path] = value.detach()
-        return _Place(path)
+        return _TensorRef(path)
     if isinstance(value, Mapping):
         return {key: _pack(item, f"{path}.{key}" if path else str(key), tensors) for key, item in value.items()}
-    if type(value) in (list, tuple) and not _is_plain(value):
+    if type(value) in (list, tuple) and not _has_only_scalars(value):
         return type(value)(_pack(item, f"{path}.{index}", tensors) for index, item in enumerate(value))
     return value
 
 
-def _is_plain(values: Sequence[Any]) -> bool:
-    """Whether there can be no tensor in it: states of random streams have hundreds of numbers."""
+def _has_only_scalars(values: Sequence[Any]) -> bool:
+    """Return whether all values are scalars. A fast path for RNG states, which hold hundreds of numbers."""
     return {*map(type, values)} <= {int, float, str, bool, type(None)}
 
 
 def _unpack(value: Any, tensors: Mapping[str, Tensor]) -> Any:
-    if isinstance(value, _Place):
+    if isinstance(value, _TensorRef):
         return tensors[value.name]
     if isinstance(value, dict):
         return {key: _unpack(item, tensors) for key, item in value.items()}
-    if isinstance(value, list | tuple) and not _is_plain(value):
+    if isinstance(value, list | tuple) and not _has_only_scalars(value):
         return type(value)(_unpack(item, tensors) for item in value)
     return value

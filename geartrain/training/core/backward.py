@@ -1,4 +1,4 @@
-"""One worker's forward and backward, as all methods that exchange gradients do it."""
+"""Forward, backward and optimizer-step helpers shared by strategies that synchronize gradients."""
 
 from __future__ import annotations
 
@@ -11,86 +11,92 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.common.torch_compat import backward_with
-from geartrain.perf.capture.accounting import charge, repeats, uncharged
-from geartrain.perf.compute.hosts import update_work
+from geartrain.common.torch_compat import run_backward
+from geartrain.perf.capture.accounting import charge, repeated_region, uncharged
+from geartrain.perf.compute.offload import host_update_cost
 from geartrain.training.core.buckets import GradientBuckets
-from geartrain.training.core.buckets import nonfinite_flag_of as nonfinite_flag_of
-from geartrain.training.core.worker import Batch, Task, in_passes
+from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
+from geartrain.training.core.worker import Batch, Task, iter_microbatches
 
 
-class StepBuckets(Protocol):
-    """Where backward leaves the gradients: `GradientBuckets`, or who has them."""
+class GradientSink(Protocol):
+    """Receives the gradients of a backward pass: `GradientBuckets` or an object that wraps them."""
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None: ...
 
     def flush(self) -> None: ...
 
 
-def on_device(batch: Batch, device: torch.device) -> Batch:
-    """The batch with its tensors on `device`."""
+def batch_to_device(batch: Batch, device: torch.device) -> Batch:
+    """Return `batch` with its tensors moved to `device`."""
     return Batch(batch.inputs.to(device), batch.targets.to(device), batch.weight)
 
 
-def same_pass(task: Task, model: nn.Module, batch: Batch, which: str = "") -> AbstractContextManager[None]:
-    """Around forward and backward: where the task says so, they are the same work each time; see `Task.steady`.
+def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "") -> AbstractContextManager[None]:
+    """Return a context manager that marks forward and backward as identical in every step.
+
+    Has no effect unless `Task.static_graph` is set.
 
     Args:
-        which: tells passes of a step apart that do not do the same.
+        tag: Distinguishes passes within a step that run different operations.
     """
-    return repeats(model, batch.inputs.shape, batch.targets.shape, which) if task.steady else nullcontext()
+    return repeated_region(model, batch.inputs.shape, batch.targets.shape, tag) if task.static_graph else nullcontext()
 
 
-def update(task: Task, optimizer: Optimizer) -> None:
-    """One step of the task's optimizer: the same work for the same gradients, once it has a state."""
-    if not task.steady:
+def step_optimizer(task: Task, optimizer: Optimizer) -> None:
+    """Call `optimizer.step()`, marked as repeating for the simulator if the task has a static graph."""
+    if not task.static_graph:
         optimizer.step()
         return
-    used = tuple(parameter.grad is not None for group in optimizer.param_groups for parameter in group["params"])
-    with repeats(optimizer, len(optimizer.state), used):
+    has_grad = tuple(parameter.grad is not None for group in optimizer.param_groups for parameter in group["params"])
+    with repeated_region(optimizer, len(optimizer.state), has_grad):
         optimizer.step()
 
 
-def update_on_host(task: Task, optimizer: Optimizer, state: float | None = None) -> None:
-    """The same where parameters lie in the memory of the host, whose processors take the step.
+def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: float | None = None) -> None:
+    """Step an optimizer whose parameters are in host memory, charging the time to the CPU.
 
     Args:
-        state: copies of the parameters that the optimizer keeps; None: they are counted.
+        state_multiplier: Optimizer state size as a multiple of the parameter size. Measured if None.
     """
     with uncharged():
-        update(task, optimizer)
+        step_optimizer(task, optimizer)
     updated = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
-    size = sum(parameter.nbytes for parameter in updated)
-    if size and state is None:
-        kept = (value for parameter in updated for value in optimizer.state[parameter].values())
-        state = sum(value.nbytes for value in kept if isinstance(value, Tensor) and value.dim()) / size
-    if size:
-        charge(update_work(size, state or 0.0))
+    param_bytes = sum(parameter.nbytes for parameter in updated)
+    if param_bytes and state_multiplier is None:
+        state_values = (value for parameter in updated for value in optimizer.state[parameter].values())
+        state_multiplier = (
+            sum(value.nbytes for value in state_values if isinstance(value, Tensor) and value.dim()) / param_bytes
+        )
+    if param_bytes:
+        charge(host_update_cost(param_bytes, state_multiplier or 0.0))
 
 
-def backward(
+def forward_backward(
     task: Task, model: nn.Module, batch: Batch, buckets: GradientBuckets, nonfinite_flag: nn.Parameter
 ) -> Tensor:
-    """Leave this worker's share of the gradient of the global batch in the buckets.
+    """Run forward and backward, leaving this worker's weighted gradient in `buckets`.
 
-        g_i = weight_i * d(mean loss of worker i)/dw,    so that sum_i g_i is the gradient of the mean over the global
-        batch
+        g_i = weight_i * d(mean loss of worker i)/dw
+
+    The sum of `g_i` over workers is the gradient of the mean loss over the global batch.
 
     Args:
-        nonfinite_flag: of the model, see `nonfinite_flag_of`; it carries a loss that is not finite to all workers.
+        nonfinite_flag: Parameter whose gradient signals a non-finite loss to all workers; see
+            `find_nonfinite_flag_param`.
 
     Returns:
-        The mean loss over the worker's samples, a scalar without a graph.
+        The mean loss over this worker's samples, as a detached scalar.
     """
-    buckets.begin()
-    with same_pass(task, model, batch):
-        return backward_from(task.loss(model, batch), batch.weight, buckets, nonfinite_flag)
+    buckets.begin_step()
+    with static_graph_region(task, model, batch):
+        return backward_into_buckets(task.loss(model, batch), batch.weight, buckets, nonfinite_flag)
 
 
-def backward_from(loss: Tensor, weight: float, buckets: StepBuckets, nonfinite_flag: nn.Parameter) -> Tensor:
-    """What `backward` does from the loss on, for methods that have something to do between forward and backward."""
-    # loss - loss is 0, or NaN where the loss is NaN or infinite. It goes, without a look at the number, into the
-    # gradient element that `is_nonfinite` looks at, so all workers stop in the same step; no message is needed for it.
+def backward_into_buckets(loss: Tensor, weight: float, buckets: GradientSink, nonfinite_flag: nn.Parameter) -> Tensor:
+    """Run the backward half of `forward_backward` and return the detached loss."""
+    # loss - loss is 0, or NaN if the loss is not finite. Adding it to the gradient element that `is_nonfinite` checks
+    # stops all workers in the same step, without reading the value or sending an extra message.
     buckets.flag_nonfinite(nonfinite_flag, loss.detach() - loss.detach())
     weighted_backward(loss, weight)
     buckets.flush()
@@ -98,28 +104,30 @@ def backward_from(loss: Tensor, weight: float, buckets: StepBuckets, nonfinite_f
 
 
 def weighted_backward(loss: Tensor, weight: float) -> None:
-    """Add the gradient of weight * loss to those of the parameters."""
-    backward_with(loss, torch.full_like(loss, weight))
+    """Accumulate the gradient of `weight * loss` into the parameters."""
+    run_backward(loss, torch.full_like(loss, weight))
 
 
-def gradients_of(task: Task, model: nn.Module, batch: Batch, passes: int = 1) -> Tensor:
-    """Make the gradients of a batch, weighted, in so many passes; the mean loss over its samples, without a graph."""
-    parts, losses = list(in_passes(batch, passes)), list[Tensor]()
-    for part in parts:
-        loss = task.loss(model, part)
-        backward_with(loss, torch.full_like(loss, part.weight))
+def accumulate_gradients(task: Task, model: nn.Module, batch: Batch, num_microbatches: int = 1) -> Tensor:
+    """Accumulate the weighted gradients of `batch` over micro-batches and return the detached mean loss."""
+    microbatches, losses = list(iter_microbatches(batch, num_microbatches)), list[Tensor]()
+    for microbatch in microbatches:
+        loss = task.loss(model, microbatch)
+        run_backward(loss, torch.full_like(loss, microbatch.weight))
         losses.append(loss.detach())
-    return mean_loss(parts, losses)
+    return mean_loss(microbatches, losses)
 
 
-def mean_loss(parts: Sequence[Batch], losses: Sequence[Tensor]) -> Tensor:
-    """Over the samples of a batch, from the mean loss of each of its parts."""
-    if len(parts) == 1:
+def mean_loss(microbatches: Sequence[Batch], losses: Sequence[Tensor]) -> Tensor:
+    """Return the mean loss of a batch, given the mean loss of each micro-batch."""
+    if len(microbatches) == 1:
         return losses[0]
-    whole = sum(part.weight for part in parts)
-    return torch.stack([loss * (part.weight / whole) for part, loss in zip(parts, losses, strict=True)]).sum()
+    total_weight = sum(microbatch.weight for microbatch in microbatches)
+    return torch.stack(
+        [loss * (microbatch.weight / total_weight) for microbatch, loss in zip(microbatches, losses, strict=True)]
+    ).sum()
 
 
 def is_nonfinite(nonfinite_flag: Tensor) -> bool:
-    """Whether some worker's loss was not finite in the step that was just taken."""
+    """Return whether any worker's loss was NaN or infinite in the last step."""
     return not math.isfinite(nonfinite_flag.detach().view(-1)[0].item())

@@ -1,4 +1,4 @@
-"""`BatchWeights`: what share of a global batch each worker has, in a loop that says so itself."""
+"""Validation of the per-worker batch weights that users pass to `attach`."""
 
 from __future__ import annotations
 
@@ -13,58 +13,58 @@ from geartrain.common.errors import RunError
 from geartrain.training.core.context import Context
 
 TOLERANCE = 1e-6
-"""By how much the shares of a step may miss 1: what single precision rounds away."""
+"""Allowed deviation of the summed batch weights from 1, to cover float32 rounding."""
 
 
 class BatchWeights:
-    """This worker's share of the global batch of each step; the shares of all workers are held against 1.
+    """Caches this worker's fraction of the global batch and checks that all fractions sum to 1.
+
+    The check costs an 8-byte all-gather per step.
 
     Args:
-        ask: gives this worker's share, from 0 to 1; called once a step.
-        ctx: of the rank.
-
-    Costs a gather of 8 bytes in each step.
+        get_weight: Returns this worker's fraction in [0, 1]. Called once per step.
+        ctx: This rank's context.
     """
 
-    def __init__(self, ask: Callable[[], float], ctx: Context) -> None:
-        self._ask, self._ctx = ask, ctx
-        self._asked: float | None = None
+    def __init__(self, get_weight: Callable[[], float], ctx: Context) -> None:
+        self._get_weight, self._ctx = get_weight, ctx
+        self._cached_weight: float | None = None
         self._group: dist.ProcessGroup | None = None
 
     def __call__(self) -> float:
-        if self._asked is None:
-            self._asked = _number(self._ask())
-        return self._asked
+        if self._cached_weight is None:
+            self._cached_weight = _float_or_nan(self._get_weight())
+        return self._cached_weight
 
     def check(self, step: int) -> None:
-        """RunError, on all workers, if the shares of this step do not add up to 1; the next step asks anew."""
-        mine, self._asked = self(), None
+        """Clear the cached weight, and raise `RunError` on all workers if the weights do not sum to 1."""
+        local_weight, self._cached_weight = self(), None
         if self._ctx.meta:
             return
-        shares = [mine] if self._ctx.num_workers == 1 else self._gather(mine)
-        total = math.fsum(shares) if all(map(math.isfinite, shares)) else math.nan
-        if min(shares) >= 0 and abs(total - 1) <= TOLERANCE:
+        weights = [local_weight] if self._ctx.num_workers == 1 else self._gather(local_weight)
+        total = math.fsum(weights) if all(map(math.isfinite, weights)) else math.nan
+        if min(weights) >= 0 and abs(total - 1) <= TOLERANCE:
             return
         raise RunError(
-            f"the batch weights of the workers are {', '.join(f'{share:.6g}' for share in shares)}, which add up to "
+            f"the batch weights of the workers are {', '.join(f'{weight:.6g}' for weight in weights)}, which add up to "
             f"{total:.6g}; they must be 0 or more and add up to 1.\n"
             "  let batch_weight return the samples of this worker divided by those of all workers in the same step",
             rank=self._ctx.rank,
             step=step,
         )
 
-    def _gather(self, mine: float) -> list[float]:
-        # In a group of its own: it must not wait for what a strategy has in flight among the workers.
+    def _gather(self, local_weight: float) -> list[float]:
+        # Use a separate group so that this does not queue behind the strategy's in-flight collectives.
         self._group = self._group or self._ctx.group(range(self._ctx.num_workers))
-        sent = torch.tensor([mine], dtype=torch.float64, device=self._ctx.device)
-        found = [torch.empty_like(sent) for _ in range(self._ctx.num_workers)]
-        dist.all_gather(found, sent, group=self._group)
-        shares: list[float] = torch.cat(found).tolist()
-        return shares
+        sent = torch.tensor([local_weight], dtype=torch.float64, device=self._ctx.device)
+        gathered = [torch.empty_like(sent) for _ in range(self._ctx.num_workers)]
+        dist.all_gather(gathered, sent, group=self._group)
+        weights: list[float] = torch.cat(gathered).tolist()
+        return weights
 
 
-def _number(value: Any) -> float:
-    """NaN for what is no number: the check then tells all workers alike."""
+def _float_or_nan(value: Any) -> float:
+    """Convert `value` to a float, or to NaN if that fails, so that the check fails on all workers."""
     try:
         return float(value)
     except (TypeError, ValueError):

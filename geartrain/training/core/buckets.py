@@ -1,11 +1,12 @@
-"""Flat gradient buckets: gradients live in the tensors that travel.
+"""Flat gradient buckets: gradients are views into the communication buffers.
 
-The parameters of a `Layout` lie one after another in one flat tensor, which is cut into buckets. As soon as autograd
-has made a gradient it is moved into its place there, and `p.grad` is a view of that place from then on: the flat
-tensors are the one extra copy of the gradients, and nothing is packed or unpacked later. (Zeroing the flat tensors and
-letting autograd add into them would touch every gradient twice as often.) A bucket is handed over when the gradients of
-all parameters that reach into it are there, counted by post-accumulate hooks; what never got a gradient (an unused
-parameter) is zero and goes at the end of backward.
+The parameters of a `BucketLayout` are concatenated in one flat tensor, which is split into buckets. Each gradient is
+copied there as soon as autograd produces it, and `p.grad` becomes a view. That is the only extra copy; nothing is
+packed or unpacked later. (Zeroing the buffer and letting autograd accumulate into it would touch every gradient twice
+as often.)
+
+A bucket is ready once post-accumulate hooks have fired for all parameters that overlap it. Unused parameters get zero
+gradients, and their buckets are flushed at the end of backward.
 """
 
 from __future__ import annotations
@@ -19,186 +20,195 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.accounting import apart
-from geartrain.perf.capture.meta_ops import copy
+from geartrain.perf.capture.accounting import outside_repeated_region
+from geartrain.perf.capture.meta_ops import copy_or_charge
 
 
 @dataclass(frozen=True)
-class Layout:
-    """Parameters one after another in a flat tensor, and where it is cut into buckets.
+class BucketLayout:
+    """The order of parameters in a flat tensor, and the bucket boundaries within it.
 
     Attributes:
-        parameters: of one dtype and device, in order.
-        cuts: offsets in elements, ascending from 0 to the number of elements, or beyond it: padding, which stays zero;
-            two equal ones make an empty bucket.
+        parameters: Parameters in order, all of one dtype and device.
+        boundaries: Ascending element offsets, from 0 to at least the total number of elements. Any excess is zero
+            padding. Two equal offsets make an empty bucket.
     """
 
     parameters: tuple[nn.Parameter, ...]
-    cuts: tuple[int, ...]
+    boundaries: tuple[int, ...]
 
     @property
     def numel(self) -> int:
-        return self.cuts[-1]
+        return self.boundaries[-1]
 
     def slices(self) -> list[slice]:
-        """The elements of each bucket."""
-        return [slice(begin, end) for begin, end in zip(self.cuts, self.cuts[1:], strict=False)]
+        """Return each bucket's slice of the flat tensor."""
+        return [slice(begin, end) for begin, end in zip(self.boundaries, self.boundaries[1:], strict=False)]
 
 
 @dataclass(eq=False)
 class Bucket:
-    """A slice of a flat gradient tensor that travels as one.
+    """A slice of a flat gradient tensor that is communicated in one operation.
 
     Attributes:
-        index: its place among all buckets.
-        flat: the gradients, 1-D, before any codec.
-        needs: how many parameters reach into it.
-        missing: how many of them have no gradient yet in this backward; below zero once it has been handed over.
+        index: Position among all buckets.
+        flat: The uncompressed gradients, 1-D.
+        num_params: Number of parameters that overlap the bucket.
+        num_pending: Number of those still without a gradient in this backward pass. Negative once the bucket has been
+            dispatched.
     """
 
     index: int
     flat: Tensor
-    needs: int
-    missing: int = 0
+    num_params: int
+    num_pending: int = 0
 
 
-def trainable(model: nn.Module) -> list[nn.Parameter]:
-    """What is trained, in registration order; a tied parameter once."""
+def trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters that require gradients, in registration order. Tied parameters appear once."""
     return [parameter for parameter in model.parameters() if parameter.requires_grad]
 
 
-def nonfinite_flag_of(model: nn.Module) -> nn.Parameter:
-    """The last trainable parameter that has elements. Find it once: walking through a model takes its time."""
-    return [parameter for parameter in trainable(model) if parameter.numel()][-1]
+def find_nonfinite_flag_param(model: nn.Module) -> nn.Parameter:
+    """Return the last non-empty trainable parameter, which is used to signal a non-finite loss.
+
+    This traverses the model, so cache the result.
+    """
+    return [parameter for parameter in trainable_parameters(model) if parameter.numel()][-1]
 
 
-def even_cuts(numel: int, count: int) -> tuple[int, ...]:
-    """Offsets that cut `numel` elements into `count` parts; the first `numel % count` parts have one element more."""
-    size, more = divmod(numel, count)
-    return tuple(part * size + min(part, more) for part in range(count + 1))
+def even_split_offsets(numel: int, count: int) -> tuple[int, ...]:
+    """Return offsets that split `numel` elements into `count` chunks; the first `numel % count` get one extra."""
+    size, remainder = divmod(numel, count)
+    return tuple(part * size + min(part, remainder) for part in range(count + 1))
 
 
-def assign_buckets(sizes: Sequence[int], kinds: Sequence[Hashable], limit: int | None) -> list[list[int]]:
-    """Deal tensors to buckets in reverse order: backward makes the gradients of the last ones first.
+def assign_buckets(sizes: Sequence[int], keys: Sequence[Hashable], limit: int | None) -> list[list[int]]:
+    """Assign tensors to buckets in reverse order, the order in which backward produces gradients.
 
-    A bucket holds one kind (data type and device) and is closed as soon as it holds `limit` bytes or more, as in DDP: a
-    rule that never exceeds the limit would leave a small bucket behind every large tensor. None is no limit. Unlike
-    DDP's, the first bucket is no smaller than the others.
+    As in DDP, a bucket is closed once it holds at least `limit` bytes; a hard cap would leave a small bucket after
+    every large tensor. Unlike in DDP, the first bucket is not smaller than the others.
 
     Args:
-        sizes: bytes of each tensor.
-        kinds: what must not be mixed in one bucket.
-        limit: bytes.
+        sizes: Size of each tensor in bytes.
+        keys: Tensors with different keys (dtype and device) never share a bucket.
+        limit: Bucket size in bytes, or None for no limit.
 
     Returns:
-        The indices in each bucket; buckets stand in the order in which they were opened.
+        The tensor indices of each bucket, with buckets in order of creation.
     """
     buckets: list[list[int]] = []
     current: dict[Hashable, tuple[list[int], int]] = {}
     for index in reversed(range(len(sizes))):
-        bucket, filled = current.get(kinds[index], ([], 0))
+        bucket, bucket_bytes = current.get(keys[index], ([], 0))
         if not bucket:
             buckets.append(bucket)
         bucket.append(index)
-        filled += sizes[index]
-        current[kinds[index]] = ([], 0) if limit is not None and filled >= limit else (bucket, filled)
+        bucket_bytes += sizes[index]
+        current[keys[index]] = ([], 0) if limit is not None and bucket_bytes >= limit else (bucket, bucket_bytes)
     return buckets
 
 
-def bucket_layouts(parameters: Sequence[nn.Parameter], limit: int | None) -> list[Layout]:
-    """One layout per bucket of at most `limit` bytes, see `assign_buckets`."""
-    dealt = assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], limit)
-    groups = [tuple(parameters[index] for index in indices) for indices in dealt]
-    return [Layout(group, (0, sum(p.numel() for p in group))) for group in groups]
+def bucket_layouts(parameters: Sequence[nn.Parameter], limit: int | None) -> list[BucketLayout]:
+    """Return one layout per bucket, closing each at `limit` bytes; see `assign_buckets`."""
+    assignment = assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], limit)
+    groups = [tuple(parameters[index] for index in indices) for indices in assignment]
+    return [BucketLayout(group, (0, sum(p.numel() for p in group))) for group in groups]
 
 
-def flat_parameters(layout: Layout, into: Tensor | None = None) -> Tensor:
-    """Move the values of the parameters into one flat tensor, of which they are views from now on.
+def flatten_parameters(layout: BucketLayout, out: Tensor | None = None) -> Tensor:
+    """Copy the parameters into one flat tensor, make them views of it, and return it.
 
     Args:
-        into: that tensor; a new one unless given.
+        out: The flat tensor to use. Allocated if None.
     """
     with torch.no_grad():
-        flat = torch.cat([parameter.detach().reshape(-1) for parameter in layout.parameters], out=into)
-        for parameter, view in zip(layout.parameters, _views(flat, layout), strict=True):
+        flat = torch.cat([parameter.detach().reshape(-1) for parameter in layout.parameters], out=out)
+        for parameter, view in zip(layout.parameters, _parameter_views(flat, layout), strict=True):
             parameter.data = view
     return flat
 
 
 @dataclass(frozen=True, eq=False)
-class _Place:
-    """Where the gradient of a parameter lives: a view into a flat tensor, and the buckets that it reaches into."""
+class _GradientSlot:
+    """A parameter's gradient view in the flat tensor, and the buckets that it overlaps."""
 
     view: Tensor
-    reached: Sequence[Bucket]
+    buckets: Sequence[Bucket]
 
 
 class GradientBuckets:
-    """The gradients of one rank, in buckets.
+    """Stores one rank's gradients in buckets and reports each bucket when it is ready.
 
-    A step is `begin()`, backward, `flush()`; `on_ready` gets every bucket exactly once per step. In a loop that is not
-    ours, whoever has hooks of its own says `open()`, and `adopt(p)` and `arrived(p)` for every gradient.
+    In each step, call `begin_step()`, run backward, then call `flush()`. Callers with their own autograd hooks call
+    `reset_pending()` instead of `begin_step()`, and then `move_grad_to_bucket(p)` and `mark_grad_ready(p)` for each
+    gradient.
 
     Args:
-        layouts: which parameters lie together; the buckets are numbered through all of them.
-        on_ready: takes a bucket whose gradients are complete; called inside backward, so it must not wait.
-        overlap: hand over during backward; otherwise all at `flush()`.
-        in_order: hand over in the order of index only, which is then the same on all ranks even where they leave
-            different parameters unused. Collectives need that.
+        layouts: One layout per flat tensor. Buckets are numbered across all layouts.
+        on_ready: Called exactly once per bucket and step. Runs inside backward, so it must not block.
+        overlap: Dispatch buckets during backward rather than in `flush()`.
+        in_order: Dispatch buckets in index order, so that collectives match even if ranks leave different parameters
+            unused.
     """
 
     def __init__(
-        self, layouts: Sequence[Layout], on_ready: Callable[[Bucket], None], *, overlap: bool, in_order: bool = True
+        self,
+        layouts: Sequence[BucketLayout],
+        on_ready: Callable[[Bucket], None],
+        *,
+        overlap: bool,
+        in_order: bool = True,
     ) -> None:
-        self._on_ready, self._in_order, self._next = on_ready, in_order, 0
+        self._on_ready, self._in_order, self._next_bucket = on_ready, in_order, 0
         self._hooks: list[RemovableHandle] = []
-        self.flats: list[Tensor] = []
+        self.flat_buffers: list[Tensor] = []
         self.buckets: list[Bucket] = []
-        self._places: dict[nn.Parameter, _Place] = {}
-        self._taint: tuple[nn.Parameter, Tensor] | None = None
+        self._slots: dict[nn.Parameter, _GradientSlot] = {}
+        self._nonfinite_signal: tuple[nn.Parameter, Tensor] | None = None
         for layout in layouts:
-            self._lay_out(layout, overlap)
+            self._allocate_buckets(layout, overlap)
 
-    def _lay_out(self, layout: Layout, overlap: bool) -> None:
+    def _allocate_buckets(self, layout: BucketLayout, overlap: bool) -> None:
         first = layout.parameters[0]
         flat = torch.zeros(layout.numel, dtype=first.dtype, device=first.device)
         buckets = [Bucket(len(self.buckets) + k, flat[part], 0) for k, part in enumerate(layout.slices())]
         offset = 0
-        for parameter, view in zip(layout.parameters, _views(flat, layout), strict=True):
+        for parameter, view in zip(layout.parameters, _parameter_views(flat, layout), strict=True):
             end = offset + parameter.numel()
-            reached = [
+            overlapping = [
                 bucket
                 for bucket, part in zip(buckets, layout.slices(), strict=True)
                 if part.start < end and offset < part.stop
             ]
-            for bucket in reached:
-                bucket.needs += 1
-            self._places[parameter] = _Place(view, reached)
+            for bucket in overlapping:
+                bucket.num_params += 1
+            self._slots[parameter] = _GradientSlot(view, overlapping)
             if overlap:
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(self._made))
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(self._grad_hook))
             offset = end
-        self.flats.append(flat)
+        self.flat_buffers.append(flat)
         self.buckets += buckets
 
-    def begin(self) -> None:
-        """Before forward: no gradients, all buckets open."""
-        for parameter in self._places:
+    def begin_step(self) -> None:
+        """Clear the gradients and mark all buckets as pending. Call before forward."""
+        for parameter in self._slots:
             parameter.grad = None
-        self.open()
+        self.reset_pending()
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
-        """Add a scalar to the first element of this parameter's gradient in the backward that follows."""
-        self._taint = (parameter, value)
+        """Add the scalar `value` to the first element of `parameter.grad` in the next backward pass."""
+        self._nonfinite_signal = (parameter, value)
 
-    def open(self) -> None:
-        """All buckets open, with the gradients that are in them."""
+    def reset_pending(self) -> None:
+        """Mark all buckets as pending without clearing their gradients."""
         for bucket in self.buckets:
-            bucket.missing = bucket.needs
-        self._next = 0
+            bucket.num_pending = bucket.num_params
+        self._next_bucket = 0
 
-    def adopt(self, parameter: nn.Parameter) -> None:
-        """Let the gradient live in its bucket again, where a loop has put another tensor or None into its place."""
-        view, gradient = self._places[parameter].view, parameter.grad
+    def move_grad_to_bucket(self, parameter: nn.Parameter) -> None:
+        """Make `parameter.grad` a view into its bucket, copying its current value (zeros if it is None)."""
+        view, gradient = self._slots[parameter].view, parameter.grad
         if gradient is view:
             return
         if gradient is None:
@@ -206,54 +216,58 @@ class GradientBuckets:
         elif gradient.layout is not torch.strided:
             raise RunError("a sparse gradient does not fit into a bucket; make the embedding with sparse=False")
         else:
-            copy(view, gradient)
-        if self._taint is not None and self._taint[0] is parameter:
-            view.view(-1)[0] += self._taint[1]
+            copy_or_charge(view, gradient)
+        if self._nonfinite_signal is not None and self._nonfinite_signal[0] is parameter:
+            view.view(-1)[0] += self._nonfinite_signal[1]
         parameter.grad = view
 
-    def adopt_all(self) -> None:
-        """`adopt` for every parameter."""
-        for parameter in self._places:
-            self.adopt(parameter)
+    def move_all_grads_to_buckets(self) -> None:
+        """Make every parameter's gradient a view into its bucket."""
+        for parameter in self._slots:
+            self.move_grad_to_bucket(parameter)
 
-    def _made(self, parameter: Any) -> None:
-        self.adopt(parameter)
-        self.arrived(parameter)
+    def _grad_hook(self, parameter: Any) -> None:
+        self.move_grad_to_bucket(parameter)
+        self.mark_grad_ready(parameter)
 
-    def arrived(self, parameter: nn.Parameter) -> None:
-        """The gradient of a parameter is complete. Said once for each in a step."""
-        for bucket in self._places[parameter].reached:
-            bucket.missing -= 1
-            if bucket.missing == 0 and not self._in_order:
-                self._hand_over(bucket)
-        while self._in_order and self._next < len(self.buckets) and self.buckets[self._next].missing == 0:
-            self._hand_over(self.buckets[self._next])
+    def mark_grad_ready(self, parameter: nn.Parameter) -> None:
+        """Mark a gradient as final and dispatch the buckets that become ready. Call once per parameter and step."""
+        for bucket in self._slots[parameter].buckets:
+            bucket.num_pending -= 1
+            if bucket.num_pending == 0 and not self._in_order:
+                self._dispatch_bucket(bucket)
+        while (
+            self._in_order
+            and self._next_bucket < len(self.buckets)
+            and self.buckets[self._next_bucket].num_pending == 0
+        ):
+            self._dispatch_bucket(self.buckets[self._next_bucket])
 
-    def _hand_over(self, bucket: Bucket) -> None:
-        bucket.missing = -1
-        self._next += 1
-        with apart():
+    def _dispatch_bucket(self, bucket: Bucket) -> None:
+        bucket.num_pending = -1
+        self._next_bucket += 1
+        with outside_repeated_region():
             self._on_ready(bucket)
 
     def flush(self) -> None:
-        """After backward: move what is left into its place and hand it over."""
-        self.adopt_all()
-        self._taint = None
+        """Move the remaining gradients into their buckets and dispatch them. Call after backward."""
+        self.move_all_grads_to_buckets()
+        self._nonfinite_signal = None
         for bucket in self.buckets:
-            if bucket.missing >= 0:
-                self._hand_over(bucket)
+            if bucket.num_pending >= 0:
+                self._dispatch_bucket(bucket)
 
     def close(self) -> None:
-        """Remove all hooks and let go of the gradients."""
+        """Remove all hooks and set the gradients to None."""
         for hook in self._hooks:
             hook.remove()
         self._hooks.clear()
-        for parameter in self._places:
+        for parameter in self._slots:
             parameter.grad = None
 
 
-def _views(flat: Tensor, layout: Layout) -> list[Tensor]:
-    """Each parameter's part of the flat tensor, in the parameter's shape."""
+def _parameter_views(flat: Tensor, layout: BucketLayout) -> list[Tensor]:
+    """Return a view of `flat` for each parameter, in that parameter's shape."""
     numels = [parameter.numel() for parameter in layout.parameters]
     parts = flat[: sum(numels)].split(numels)
     return [p if q.dim() == 1 else p.view(q.shape) for p, q in zip(parts, layout.parameters, strict=True)]

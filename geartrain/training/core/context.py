@@ -1,8 +1,8 @@
-"""`Context`: all that the code of a rank may know of the world, the same on every engine.
+"""`Context`, the engine-independent interface between a rank's code and its environment.
 
-A strategy never asks for the default group, its rank, the time, a thread or the environment; it asks its context. An
-engine subclasses `Context` once; what can be said in terms of its few primitives (queues, lanes, groups, a clock) is
-written here.
+Strategies get their rank, process groups, time and threads from the context, never from global state. Each engine
+subclasses `Context` and supplies a few primitives (queues, background tasks, groups, a clock). Everything built on
+those is implemented here.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from geartrain.training.core.control_plane import ControlPlane
 from geartrain.training.core.datagrams import Datagrams
 
 Role = str
-"""`"worker"`, or the name of a service, e.g. `"server"`."""
+"""The role of a rank: `"worker"`, or a service name such as `"server"`."""
 
 
 class Clock(Protocol):
-    """Seconds since the run began: virtual under the simulated engine, real elsewhere."""
+    """Measures seconds since the start of the run: virtual time in simulation, wall time otherwise."""
 
     def now(self) -> float: ...
 
@@ -35,59 +35,62 @@ class Clock(Protocol):
 
 
 class Trace(Protocol):
-    """What a rank tells about itself; ends up in `steps.jsonl` and `trace.json.gz`."""
+    """Records a rank's spans and counters for `steps.jsonl` and `trace.json.gz`."""
 
     def span(self, name: str) -> AbstractContextManager[None]: ...
 
     def count(self, name: str, value: float) -> None: ...
 
 
-class Pending(Protocol):
-    """Something that may end later: a queue with something in it, a lane that ends, a receiver with a message."""
+class Waitable(Protocol):
+    """An object that `Context.wait_any` can wait on: a queue, a background task or a receiver."""
 
     def ready(self) -> bool: ...
 
 
 class Queue(ABC):
-    """First in, first out, between the lanes of one rank. Unbounded."""
+    """An unbounded FIFO queue shared by the threads of one rank."""
 
     @abstractmethod
     def put(self, item: Any) -> None: ...
 
     @abstractmethod
     def get(self, deadline: float | None = None) -> Any:
-        """Wait for the next item. Raises TimeoutError at `deadline` (a time of `ctx.clock`); nothing is lost then."""
+        """Block until an item is available and return it.
+
+        Raises `TimeoutError`, without consuming an item, when `ctx.clock` reaches `deadline`.
+        """
 
     @abstractmethod
     def ready(self) -> bool: ...
 
 
-class Lane(ABC):
-    """A second activity of a rank. An exception in a lane fails its rank."""
+class BackgroundTask(ABC):
+    """A function that runs concurrently with a rank's main thread. If it raises, the rank fails."""
 
     name: str
 
     @abstractmethod
     def join(self) -> None:
-        """Wait until the lane's function has returned; raises what it raised."""
+        """Wait for the task to finish, and re-raise its exception if it failed."""
 
     @abstractmethod
     def ready(self) -> bool: ...
 
 
 @dataclass(frozen=True)
-class Message:
-    """What a receiver hands out: a tensor of its own and the group rank that sent it."""
+class ReceivedMessage:
+    """A newly allocated tensor from a `Receiver`, and the group rank of its sender."""
 
     source: int
     tensor: torch.Tensor
 
 
 class Receiver:
-    """A posted receive that can be waited for together with other things, and with a deadline.
+    """Receives tensors continuously, with support for deadlines and `Context.wait_any`.
 
-    gloo's posted receives can be neither polled nor abandoned, so a lane owns them: it blocks in `recv_any` or `recv`
-    on a group of its own and puts what came into a queue. The group must not be used for anything else on this rank.
+    Gloo receives cannot be polled or cancelled, so a background task blocks on them and queues the results. This rank
+    must not use the group for anything else.
     """
 
     def __init__(
@@ -95,9 +98,9 @@ class Receiver:
     ) -> None:
         self._queue = ctx.queue()
         self._ctx, self._like, self._group, self._source, self._tag = ctx, like, group, source, tag
-        self._lane = ctx.spawn(self._loop, f"receiver-{tag}", daemon=True)
+        self._background_task = ctx.spawn(self._receive_loop, f"receiver-{tag}", daemon=True)
 
-    def _loop(self) -> None:
+    def _receive_loop(self) -> None:
         while True:
             buffer = torch.empty_like(self._like)
             if self._source is None:
@@ -105,10 +108,10 @@ class Receiver:
             else:
                 source = self._source
                 dist.recv(buffer, group=self._group, group_src=source, tag=self._tag)
-            self._queue.put(Message(source, buffer))
+            self._queue.put(ReceivedMessage(source, buffer))
 
-    def get(self, deadline: float | None = None) -> Message:
-        message: Message = self._queue.get(deadline)
+    def get(self, deadline: float | None = None) -> ReceivedMessage:
+        message: ReceivedMessage = self._queue.get(deadline)
         return message
 
     def ready(self) -> bool:
@@ -116,21 +119,21 @@ class Receiver:
 
 
 class Context(ABC):
-    """The world as one rank sees it.
+    """A rank's access to its process groups, device, clock and random number generators.
 
     Attributes:
-        rank: rank among all participants, 0..world_size-1; workers come first, services after them.
-        world_size: number of participants, services included.
-        num_workers: number of ranks that train.
-        role: "worker" or the name of the service that this rank is.
-        device: where tensors of this rank live.
-        workers: group of the workers, in rank order; None on a service.
-        everyone: group of all participants, in rank order (group rank = `rank`).
-        seed: seed of the run, the same on all ranks.
-        nodes: the machine of each rank of `everyone`: ranks with the same number share one. As the cluster says, also
-            where a real run has them all on one host, so that the same algorithm runs on every engine.
-        meta: True when tensors have shapes but no numbers (`device` is then the meta device).
-        control_plane: for who looks after the run; strategies leave it alone.
+        rank: Global rank in `[0, world_size)`. Workers come first, then services.
+        world_size: Number of ranks, including services.
+        num_workers: Number of ranks that train.
+        role: "worker", or the name of the service that this rank runs.
+        device: Device for this rank's tensors.
+        workers: Process group of the workers, in rank order. None on a service.
+        everyone: Process group of all ranks, in which the group rank equals `rank`.
+        seed: Seed of the run, the same on all ranks.
+        nodes: Node index of each global rank. It follows the cluster description even if a real run puts all ranks on
+            one host, so every engine runs the same algorithm.
+        meta: Whether the run uses meta tensors. If so, `device` is the meta device.
+        control_plane: Coordination for the trainer and checkpointing. Strategies should not use it.
     """
 
     rank: int
@@ -149,59 +152,72 @@ class Context(ABC):
 
     @abstractmethod
     def rng(self, purpose: str) -> torch.Generator:
-        """This rank's own random stream for a purpose.
+        """Return this rank's random number generator for `purpose`.
 
-        The same object at each call, seeded from (seed, rank, purpose).
+        It is seeded from `(seed, rank, purpose)`. Repeated calls return the same object.
         """
 
     @abstractmethod
     def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
-        """A new group of these ranks (of `everyone`). Call it on all ranks in the same order; None on ranks outside."""
+        """Create a process group of the given global ranks. Returns None on non-members.
 
-    @abstractmethod
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> Lane:
-        """Start a second activity on this rank. It sees the same groups; give it a group of its own to communicate on.
-
-        A daemon lane may block forever: it ends with its rank.
+        All ranks must call this in the same order.
         """
 
     @abstractmethod
-    def queue(self) -> Queue: ...
+    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+        """Run `fn` as a background task on this rank.
+
+        The task sees the rank's process groups but should communicate on a dedicated one. A daemon task may block
+        forever; it ends with its rank.
+        """
 
     @abstractmethod
-    def wait_any(self, pending: Sequence[Pending], deadline: float | None = None) -> int | None:
-        """Index of the first that is ready (lowest index wins a tie), None at the deadline; nothing is cancelled."""
+    def queue(self) -> Queue:
+        """Create a queue for passing items between this rank's threads."""
+        ...
+
+    @abstractmethod
+    def wait_any(self, pending: Sequence[Waitable], deadline: float | None = None) -> int | None:
+        """Block until an item of `pending` is ready and return its index (the lowest, if several are).
+
+        Returns None when the clock reaches `deadline`. Nothing is cancelled.
+        """
 
     @abstractmethod
     def recv_any(self, buffer: torch.Tensor, group: dist.ProcessGroup, tag: int = 0) -> int:
-        """Receive into `buffer` from whoever sends first with this tag; returns the sender's group rank."""
+        """Receive into `buffer` from any rank that sends with `tag`, and return the sender's group rank."""
 
     @abstractmethod
     def datagrams(self, size: int) -> Datagrams:
-        """An endpoint for packets of `size` bytes at most. Call it on all ranks, services too, in the same order."""
+        """Create an endpoint for packets of at most `size` bytes.
+
+        All ranks, including services, must call this in the same order.
+        """
 
     @abstractmethod
     def shared(self, name: str, like: torch.Tensor) -> torch.Tensor:
-        """Memory shared by the lanes of this rank under a name: the first call makes it (a copy of `like`)."""
+        """Return a named tensor shared by this rank's threads. The first call creates it as a copy of `like`."""
 
     @abstractmethod
-    def machine_memory(self, like: torch.Tensor) -> torch.Tensor:
-        """A tensor like `like` that all workers of this worker's machine share; zeros at first.
+    def node_shared_tensor(self, like: torch.Tensor) -> torch.Tensor:
+        """Return a zero-initialized tensor, shaped as `like`, that all workers on this node share.
 
-        What one writes the others read, without locks and in no order. Call it on all workers in the same order.
+        Access is neither locked nor ordered. All workers must call this in the same order.
         """
 
     @abstractmethod
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
-        """Tell the record that a step begins or ends here (loss, samples, ... at its end)."""
+        """Record the beginning or end of a step. At the end, `values` holds the loss, sample count, etc."""
 
     def mesh(self, *dimensions: tuple[str, int]) -> DeviceMesh:
-        """The workers as a grid with named dimensions, laid along nodes: neighbours in the last one are nearest.
+        """Return a `DeviceMesh` of the workers, for `fully_shard`, `parallelize_module` and similar APIs.
 
-        For `fully_shard`, `parallelize_module` and all that takes a mesh. Call it on all workers in the same order.
+        Ranks that are adjacent in the last dimension are physically closest. All workers must call this in the same
+        order.
 
         Args:
-            dimensions: name and size of each, the outermost first. Their product is the number of workers.
+            dimensions: `(name, size)` pairs, outermost first. The sizes must multiply to the number of workers.
 
         Example:
             mesh = ctx.mesh(("replica", 4), ("shard", 8))    # on nodes of eight devices, each node is a row
@@ -209,20 +225,20 @@ class Context(ABC):
         """
         names, sizes = tuple(name for name, _ in dimensions), tuple(size for _, size in dimensions)
         if math.prod(sizes) != self.num_workers or min(sizes, default=0) < 1:
-            told = " x ".join(f"{name} {size}" for name, size in dimensions)
+            shape_text = " x ".join(f"{name} {size}" for name, size in dimensions)
             raise ConfigurationError(
-                f"a mesh of {told or 'no dimensions'} has {math.prod(sizes) if sizes else 0} place(s) for "
+                f"a mesh of {shape_text or 'no dimensions'} has {math.prod(sizes) if sizes else 0} place(s) for "
                 f"{self.num_workers} worker(s); give sizes whose product is their number"
             )
         grid = torch.arange(self.num_workers, dtype=torch.int).view(sizes)
-        groups = [self._along(grid, dimension) for dimension in range(len(sizes))]
+        groups = [self._group_along_dim(grid, dimension) for dimension in range(len(sizes))]
         device = "cpu" if self.meta else self.device.type
         if len(groups) == 1:
             return DeviceMesh.from_group(groups[0], device, mesh_dim_names=names)
         return DeviceMesh.from_group(groups, device, mesh=grid, mesh_dim_names=names)
 
-    def _along(self, grid: torch.Tensor, dimension: int) -> dist.ProcessGroup:
-        """This worker's group of those that differ in one dimension only."""
+    def _group_along_dim(self, grid: torch.Tensor, dimension: int) -> dist.ProcessGroup:
+        """Create the process groups along one mesh dimension and return this worker's."""
         if grid.shape[dimension] == self.num_workers:
             return self.workers
         rows = grid.movedim(dimension, -1).reshape(-1, grid.shape[dimension]).tolist()
@@ -232,5 +248,5 @@ class Context(ABC):
     def receiver(
         self, like: torch.Tensor, group: dist.ProcessGroup, source: int | None = None, tag: int = 0
     ) -> Receiver:
-        """Post receives of tensors like `like` for good; see `Receiver`."""
+        """Return a `Receiver` that continuously receives tensors of the shape and dtype of `like`."""
         return Receiver(self, like, group, source, tag)

@@ -1,7 +1,7 @@
-"""What looks after a run beside its training: a ledger that all ranks write, random state, the clock, the log.
+"""Out-of-band coordination for a run: shared control logs, RNG state, the clock and the rank's log.
 
-Strategies leave it alone. Nothing here costs virtual time or counted traffic, but standing still until others have come
-is standing still.
+Strategies should not use this module. Its operations take no virtual time and do not count as traffic, but time spent
+waiting for other ranks does count.
 """
 
 from __future__ import annotations
@@ -14,73 +14,73 @@ import torch.distributed as dist
 
 from geartrain.perf.trace.log import RankLog
 
-Entry = list[Any]
-"""Plain values in JSON's words; the first one says what it is."""
+ControlEntry = list[Any]
+"""A control log entry: a list of JSON values, the first of which is the entry type."""
 
-CHANGE = "change"
-"""Entry of the engine, `[CHANGE]`: machines go or come, so all workers save after the same step and leave."""
+MEMBERSHIP_CHANGE = "change"
+"""Entry type posted by the engine when nodes join or leave. All workers then save after the same step and exit."""
 
 PROGRESS, MEMBERS, CHECKPOINT = "progress", "members", "checkpoint"
-LEDGERS = (PROGRESS, MEMBERS, CHECKPOINT)
-"""Ledgers of a run in which the engine tells of lost workers."""
+CONTROL_LOG_NAMES = (PROGRESS, MEMBERS, CHECKPOINT)
+"""Names of the control logs in which the engine reports lost workers."""
 
-LOST = "lost"
-"""Entry of the engine, `[LOST, rank]`: a worker is gone, and the others go on without it."""
+WORKER_LOST = "lost"
+"""Entry type posted by the engine as `[WORKER_LOST, rank]` when the run continues without that worker."""
 
 
-class Ledger(ABC):
-    """Entries of all ranks in one order, which is the same for all of them.
+class ControlLog(ABC):
+    """An append-only log that all ranks write to and read in the same order.
 
-    A rank that has posted an entry and then reads has seen every entry before its own: what ranks decide from a
-    beginning of the ledger, they decide alike. One handle belongs to one lane.
+    A rank that posts and then reads sees every entry before its own, so decisions based on a prefix of the log agree
+    across ranks. Each handle must be used by a single thread.
     """
 
     @abstractmethod
-    def post(self, entry: Entry) -> None: ...
+    def post(self, entry: ControlEntry) -> None: ...
 
     @abstractmethod
-    def read(self) -> list[Entry]:
-        """The entries that this handle has not read yet."""
+    def read(self) -> list[ControlEntry]:
+        """Return the entries that this handle has not read yet."""
 
     @abstractmethod
-    def wait(self) -> list[Entry]:
-        """`read()`, after standing still until there is an entry."""
+    def wait(self) -> list[ControlEntry]:
+        """Block until there are unread entries, and return them."""
 
 
 class ControlPlane(ABC):
-    """See the module.
+    """Engine services for checkpointing, early stopping and fault handling.
 
     Attributes:
-        virtual: whether the clock is a virtual one.
-        elastic: whether workers may go or come while the run continues; then ledgers have the engine's entries, too.
+        has_virtual_clock: Whether the clock runs in virtual time.
+        elastic: Whether workers may join or leave during the run. If so, the engine also posts to the control logs.
     """
 
-    virtual: bool
+    has_virtual_clock: bool
     elastic: bool = False
 
     @abstractmethod
-    def ledger(self, name: str) -> Ledger:
-        """A new handle on the ledger of that name, at its beginning."""
+    def open_control_log(self, name: str) -> ControlLog:
+        """Return a new handle to the named control log, positioned at its start."""
 
     @abstractmethod
     def random_state(self) -> dict[str, Any]:
-        """This rank's streams (`Context.rng`), and whatever else the engine draws for it."""
+        """Return the state of this rank's generators: those of `Context.rng` and the engine's own."""
 
     @abstractmethod
     def load_random_state(self, state: Mapping[str, Any]) -> None: ...
 
     @abstractmethod
-    def go_on_at(self, moment: float) -> None:
-        """Let the clock show `moment` now. All ranks call it at the same point, before a training goes on."""
+    def resume_clock_at(self, timestamp: float) -> None:
+        """Set the clock to `timestamp` seconds. All ranks must call this at the same point before resuming."""
 
-    def drop(self, group: dist.ProcessGroup) -> None:
-        """Close a group that a lost rank has broken, so that all who still wait in it hear of that."""
+    def abort_group(self, group: dist.ProcessGroup) -> None:
+        """Close a process group that has lost a rank, so that the ranks blocked on it are notified."""
         return
 
     @abstractmethod
     def written(self) -> RankLog:
-        """What this rank has written down so far. The lists may be the engine's own."""
+        """Return this rank's log so far. Its lists may be shared with the engine."""
 
     def link_bytes(self) -> dict[str, float]:
-        """Bytes carried per link so far, where the engine knows links."""
+        """Return the bytes sent over each link so far. Empty if the engine does not model links."""
         return {}

@@ -1,8 +1,7 @@
-"""`Datagrams`: packets between ranks that may be lost, for methods whose protocol stands below messages.
+"""Unreliable packet transport between ranks, for strategies that implement their own protocol.
 
-A packet may be lost, come twice, or come after one that was sent later; no sender waits until its packet is received.
-Packets travel in batches, rows of an array of bytes, so that a protocol works on many at once. Who sent a packet is
-for its protocol to write into it.
+Packets may be lost, duplicated or reordered, and sending never waits for delivery. They are passed in batches, as rows
+of a byte array, so that protocols can be vectorized. A protocol that needs the sender's rank must put it in the packet.
 """
 
 from __future__ import annotations
@@ -15,44 +14,45 @@ import numpy as np
 from numpy.typing import NDArray
 
 Packets = NDArray[np.uint8]
-"""[number of packets, bytes of each]: packets that are equally long; the rows themselves lie without gaps."""
+"""A batch of equal-length packets, of shape `(num_packets, packet_bytes)`. Each row is contiguous."""
 
 
 class Datagrams(ABC):
-    """One rank's endpoint among all ranks of a run.
+    """One rank's endpoint for exchanging packets with any other rank.
 
     Attributes:
-        room: bytes of packets that any rank can be sent without reading them; what is more may be lost.
-        reliable: nothing is lost, comes twice or overtakes here.
+        receive_buffer_bytes: Unread bytes that any rank can buffer. Further packets may be dropped.
+        reliable: Whether this transport never loses, duplicates or reorders packets.
     """
 
-    room: int
+    receive_buffer_bytes: int
     reliable: bool
 
     @abstractmethod
     def send(self, targets: Sequence[int], packets: Packets) -> None:
-        """Send all packets to each of these ranks (of `Context.everyone`), as they are at the moment of the call."""
+        """Send a snapshot of `packets` to each global rank in `targets`."""
 
     @abstractmethod
-    def receive(self, deadline: float | None = None, enough: int = 1) -> list[Packets]:
-        """Wait until there are packets; all that are there, those of one length together.
+    def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
+        """Block until packets arrive and return all that are available, grouped by length.
 
-        They are the caller's until the next call. An empty list at `deadline`, a time of `ctx.clock`, or before.
+        The arrays stay valid until the next call. Returns an empty list when `ctx.clock` reaches `deadline`, or
+        earlier.
 
         Args:
-            enough: where packets come fast and each call costs time, a moment may be waited for as many.
+            preferred_count: The call may wait briefly for this many packets, to amortize its overhead.
         """
 
     @abstractmethod
     def operation(self, kind: str, size: int, ranks: Sequence[int]) -> AbstractContextManager[None]:
-        """What is sent inside is one operation of the record.
+        """Return a context manager that records the packets sent inside it as one operation.
 
         Args:
-            kind: e.g. "all_reduce".
-            size: bytes of the operation as its user sees it.
-            ranks: who makes it; they make the same ones in the same order.
+            kind: Operation name, e.g. "all_reduce".
+            size: Payload size in bytes.
+            ranks: Participating ranks. They must run the same operations in the same order.
         """
 
     def close(self) -> None:
-        """Give back what the endpoint holds. Packets that still come are lost."""
+        """Release the endpoint's resources. Packets that arrive later are dropped."""
         return

@@ -1,19 +1,16 @@
-"""What a strategy gives to be put into a training loop that it does not drive: an `Attachment`.
+"""`StepHooks`, the callbacks through which a strategy takes part in a training step.
 
-`geartrain.training.attach.hook_dispatch` finds the points of the loop; an attachment says what happens there:
+    on_grad_ready    a gradient has been accumulated          inside backward; must not block
+    after_backward   the step's last backward pass has ended  may block; runs before gradient clipping
+    before_step      the loop has called optimizer.step()
+    step             replaces the optimizer step              delayed and sharded updates
+    after_step       the weights have been updated            model averaging, gossip
 
-    arrived           a gradient has been accumulated                     inside backward; must not wait
-    gradients_ready   the last backward of a step ends                    may wait; clipping comes after it
-    before_step       the loop has called optimizer.step()
-    step              in its place, for a strategy that owns the step     delayed and sharded updates
-    after_step        the optimizer has changed the weights               averaging, gossip
+A strategy that synchronizes gradients overrides the first two, usually through `bucketed_hooks`. One that synchronizes
+weights overrides `after_step`. One that decides which update to apply, and when, sets `owns_step` and overrides `step`;
+the loop then gets an `OptimizerWrapper`, because an optimizer hook cannot cancel a step.
 
-So a method that exchanges gradients fills in the first two (`exchanged` does it for all of them, with an exchange of
-the method's own), a method that exchanges weights fills in `after_step`, and a method that decides itself what is
-applied, and when, sets `owns_step` and fills in `step`: a hook of an optimizer cannot keep it from stepping, so the
-loop gets a facade there.
-
-The same attachment trains a task, driven by `geartrain.training.core.task_worker`.
+`HookDispatcher` calls the hooks in a user's loop, and `TaskWorker` calls them when training a `Task`.
 """
 
 from __future__ import annotations
@@ -28,153 +25,166 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.perf.capture.accounting import repeats
-from geartrain.training.core.buckets import Bucket, GradientBuckets, Layout, bucket_layouts, trainable
+from geartrain.perf.capture.accounting import repeated_region
+from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.stateful import Stateful
 
 
 @dataclass(frozen=True, eq=False)
-class Loop:
-    """The loop that a strategy is attached to.
+class TrainingLoop:
+    """Describes the training loop that a strategy is attached to.
 
     Attributes:
-        model: what is trained; the same on all workers when a strategy sees it.
-        optimizer: the loop's own. A strategy that owns the step may step it at any time; the loop itself must not.
-        accumulate: how many backwards make a step.
-        last: in a backward: whether it is the last of its step; None: the `accumulate`th is.
-        share: this worker's weight in the mean over the workers, asked once a step, in its last backward.
-        skip_unused: a parameter that no worker used keeps None as its gradient.
-        of_task: a task's worker drives the attachment, no program of the user's.
-        steady: every backward does the same work, see `Task.steady`.
-        again: computes the gradients of this step's samples once more, at the weights that the model has then, and adds
-            them to those of the parameters; to be called after backward.
+        model: The model, identical on all workers when the strategy receives it.
+        optimizer: The loop's optimizer. A strategy with `owns_step` may step it at any time; the loop itself then must
+            not.
+        num_microbatches: Backward passes per optimizer step.
+        last_backward: Returns whether the current backward pass is the last of its step. If None, `num_microbatches`
+            decides.
+        batch_weight: Returns this worker's weight in the gradient average. Called once per step, during the last
+            backward pass.
+        skip_unused: Whether parameters that no worker used keep `grad=None`.
+        is_task_loop: Whether a `TaskWorker` runs the loop, rather than user code.
+        static_graph: Whether every backward pass runs the same operations; see `Task.static_graph`.
+        recompute_gradients: Recomputes the gradients of this step's batch at the current weights and accumulates them
+            into `.grad`. Call it after backward.
     """
 
     model: nn.Module
     optimizer: Optimizer
-    accumulate: int
-    share: Callable[[], float]
+    num_microbatches: int
+    batch_weight: Callable[[], float]
     skip_unused: bool
-    of_task: bool = False
-    steady: bool = False
-    again: Callable[[], None] = lambda: None
-    last: Callable[[], bool] | None = None
+    is_task_loop: bool = False
+    static_graph: bool = False
+    recompute_gradients: Callable[[], None] = lambda: None
+    last_backward: Callable[[], bool] | None = None
 
-    def is_last(self, backwards: int) -> bool:
-        """Whether the running backward, this one since the last exchange, is the last of its step."""
-        return backwards >= self.accumulate if self.last is None else self.last()
+    def is_last_backward(self, backward_count: int) -> bool:
+        """Return whether the `backward_count`-th backward pass since the last sync is the last of its step."""
+        return backward_count >= self.num_microbatches if self.last_backward is None else self.last_backward()
 
 
-class Attachment(Stateful):
-    """A strategy inside a loop, on one worker: the base of all, in which nothing happens anywhere.
+class StepHooks(Stateful):
+    """Base class for a strategy's per-worker callbacks. The defaults leave training unchanged.
 
-    All state is made in the constructor, at the same point on all workers. Beside model and optimizer a checkpoint has
-    the attributes that `saved` names, see `Stateful`.
+    Create all state in the constructor, which runs at the same point on all workers. Checkpoints contain the model, the
+    optimizer and the attributes listed in `saved`; see `Stateful`.
 
     Attributes:
-        owns_step: the loop gets a facade whose `step()` calls `step`.
-        sums_gradients: what is applied is sum_i share_i * g_i on all workers. A task's worker then seeds backward with
-            its share, which saves a pass over the gradients, and `loop.share()` is 1.
-        applies_late: an update may be pending when a step begins, and is made in forward.
+        owns_step: If True, the loop's `optimizer.step()` is redirected to `step`.
+        sums_gradients: Whether all workers apply `sum_i weight_i * g_i`. `TaskWorker` then scales the loss by the batch
+            weight, which saves a pass over the gradients, and `loop.batch_weight()` returns 1.
+        defers_updates: Whether an update may still be pending when a step begins, to be applied during forward.
     """
 
     owns_step: ClassVar[bool] = False
     sums_gradients: ClassVar[bool] = False
-    applies_late: ClassVar[bool] = False
+    defers_updates: ClassVar[bool] = False
 
     @property
-    def hears_arrivals(self) -> bool:
-        """Whether `arrived` has to be called; a task's worker sets hooks on parameters only then."""
-        return type(self).arrived is not Attachment.arrived
+    def needs_grad_hooks(self) -> bool:
+        """Whether `on_grad_ready` must be called. `TaskWorker` registers autograd hooks only if so."""
+        return type(self).on_grad_ready is not StepHooks.on_grad_ready
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
-        """Add a scalar to the first element of this parameter's gradient in the backward that follows.
+        """Add the scalar `value` to the first element of `parameter.grad` in the next backward pass.
 
-        So all workers see in the same step that the loss of one is not finite. Asked where `sums_gradients`.
+        This lets all workers detect a non-finite loss in the same step. Only called if `sums_gradients` is set.
         """
         return
 
-    def step_begins(self) -> None:
-        """A task's step begins: what travels from here on hides behind forward, too. Loops of users do not say it."""
+    def before_forward(self) -> None:
+        """Called at the start of a step, so that communication can overlap with forward. `TaskWorker` only."""
         return
 
-    def forward_ended(self, parameter: nn.Parameter) -> None:
-        """A task's worker will look at this parameter: apply what is pending for it. Asked where `applies_late`."""
+    def after_forward(self, parameter: nn.Parameter) -> None:
+        """Apply any pending update to `parameter`, which `TaskWorker` is about to read.
+
+        Only called if `defers_updates` is set.
+        """
         return
 
-    def arrived(self, parameter: nn.Parameter, *, last: bool) -> None:
-        """A gradient has been accumulated into `parameter.grad`, in the last backward of a step or an earlier one."""
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        """Called during backward once `parameter.grad` has been accumulated. Must not block.
+
+        Args:
+            last: Whether this is the last backward pass of the step.
+        """
         return
 
-    def pass_ended(self, weight: float) -> None:
-        """One of a task's passes has made its gradients, from its loss times `weight`; see `TaskWorker`."""
+    def after_microbatch(self, weight: float) -> None:
+        """Called by `TaskWorker` after the backward pass of a micro-batch whose loss was scaled by `weight`."""
         return
 
     def observe(self, loss: Tensor) -> None:
-        """The mean loss over this worker's samples, once a step and before it ends, for methods that follow it.
+        """Receive this worker's mean loss, once per step and before the step ends.
 
-        A task's worker says it. A loop of a user's says it where the method asks for it:
+        `TaskWorker` calls this automatically. If the strategy adapts to the loss, a user's loop must call
         `geartrain.attached(optimizer).observe(loss)`.
         """
         return
 
-    def gradients_ready(self) -> None:
-        """The last backward of a step is at its end; what is in the `.grad`s afterwards is what the loop sees.
+    def after_backward(self) -> None:
+        """Called when the last backward pass of a step ends. The loop sees the gradients that this leaves.
 
-        Called once a step on all workers, also on one whose backward reached no parameter.
+        Runs once per step on every worker, even one whose backward pass reached no parameter.
         """
         return
 
     def before_step(self) -> None:
-        """The loop steps."""
+        """Called before the optimizer step."""
         return
 
-    def step(self, take: Callable[[], Any]) -> None:
-        """In place of the optimizer's step, if `owns_step`; `take()` is the optimizer's own."""
-        take()
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        """Replace the optimizer step if `owns_step` is set. `optimizer_step()` runs the original step."""
+        optimizer_step()
 
     def after_step(self) -> None:
-        """The loop has stepped."""
+        """Called after the optimizer step."""
         return
 
-    def record(self) -> Mapping[str, float]:
-        """What the record of the step that was taken shall hold, by name."""
+    def step_metrics(self) -> Mapping[str, float]:
+        """Return named values to log for the step that just ended."""
         return {}
 
     def apply_pending_updates(self) -> None:
-        """Bring the model up to date for a look at it between steps; the loop calls it, on all workers alike."""
+        """Apply deferred updates so that the model can be read between steps. Call on all workers."""
         return
 
     def finish(self) -> None:
-        """Drain what is in flight. Called when the loop has ended without an error."""
+        """Wait for in-flight communication. Called when the loop ends without an error."""
         return
 
     def close(self) -> None:
-        """Leave no trace. Called once, also after an error."""
+        """Remove hooks and release resources. Called once, even after an error."""
         return
 
 
-class Alone(Attachment):
-    """One worker, nobody to exchange with: the loop is as it was."""
+class NoOpHooks(StepHooks):
+    """Hooks that do nothing, for single-worker runs."""
 
 
 class BucketExchange:
-    """Makes flat tensors of gradients global, in place. This one leaves them as they are, for one worker."""
+    """Base class for reducing flat gradient buckets across workers, in place.
+
+    The base implementation does nothing, which is correct for a single worker.
+    """
 
     def start(self, flat: Tensor) -> None:
-        """Begin with the next one; must not wait where overlap with backward is wanted."""
+        """Start reducing the next bucket. Must not block if it is to overlap with backward."""
         return
 
     def wait(self) -> None:
-        """Until all that was started is done."""
+        """Block until all started reductions have finished."""
         return
 
     def state_dict(self) -> dict[str, Any]:
-        """What it keeps between steps.
+        """Return the state carried between steps.
 
-        Of its entries "left" is what this worker's gradients have left over, "own" its random stream; all else is the
-        same on all workers.
+        "left" holds this worker's gradient residuals and "own" its RNG state. All other entries must be identical on
+        all workers.
         """
         return {}
 
@@ -182,122 +192,122 @@ class BucketExchange:
         return
 
     def close(self) -> None:
-        """End what runs beside."""
+        """Stop any background tasks."""
         return
 
 
-def exchanged(
+def bucketed_hooks(
     ctx: Context,
-    loop: Loop,
-    make: Callable[[Sequence[Layout]], BucketExchange],
+    loop: TrainingLoop,
+    make_exchange: Callable[[Sequence[BucketLayout]], BucketExchange],
     *,
     bucket_size: int | None,
     overlap: bool,
-) -> Attachment:
-    """A method that makes gradients global bucket by bucket, and leaves the step to the loop.
+) -> StepHooks:
+    """Return hooks that synchronize gradients bucket by bucket and leave the optimizer step to the loop.
 
-        g <- exchange(share_i * g_i)
+        g <- exchange(weight_i * g_i)
 
-    A user's loop on one worker stays as it is. A task's gradients lie in buckets there too, so that one worker's steps
-    take what several workers' take without communication.
+    With one worker, a user's loop is left unchanged. A task still uses buckets, so that its step time equals that of
+    several workers minus communication.
 
     Args:
-        make: the method's exchange of these buckets.
-        bucket_size: bytes with which a bucket is closed; None: one bucket for all.
-        overlap: start a bucket as soon as its gradients are there; otherwise at the end of backward.
+        make_exchange: Creates the `BucketExchange` for the given bucket layouts.
+        bucket_size: Size in bytes at which a bucket is closed, or None for a single bucket.
+        overlap: Start each bucket as soon as it is ready, rather than at the end of backward.
     """
-    alone = ctx.num_workers == 1
-    if alone and not loop.of_task:
-        return Alone()
-    layouts = bucket_layouts(trainable(loop.model), bucket_size)
-    exchange = BucketExchange() if alone else make(layouts)
-    return GradientAttachment(loop, layouts, exchange, ctx.workers, overlap=overlap)
+    is_single_worker = ctx.num_workers == 1
+    if is_single_worker and not loop.is_task_loop:
+        return NoOpHooks()
+    layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
+    exchange = BucketExchange() if is_single_worker else make_exchange(layouts)
+    return GradientSyncHooks(loop, layouts, exchange, ctx.workers, overlap=overlap)
 
 
-class GradientAttachment(Attachment):
-    """Gradients are exchanged bucket by bucket, during the last backward of a step or at its end.
+class GradientSyncHooks(StepHooks):
+    """Synchronizes gradients bucket by bucket, during or after the last backward pass of a step.
 
-    The gradients live in the buckets. Where the loop has set them to None, autograd makes new tensors, which are copied
-    into the buckets as they come: the one extra copy.
+    Gradients are views into the buckets. If the loop sets them to None, each new gradient is copied in once.
 
     Args:
-        loop: whose gradients.
-        layouts: what lies in which bucket.
-        exchange: sums a bucket over the workers.
-        workers: the group of the workers, for telling each other what was used.
-        overlap: start a bucket as soon as its gradients are there.
-
-    Attributes:
-        exchange: the same.
+        loop: The training loop.
+        layouts: Assignment of parameters to buckets.
+        exchange: Reduces a bucket across workers. Also available as an attribute.
+        workers: Process group used to agree on unused parameters.
+        overlap: Start each bucket as soon as it is ready.
     """
 
     sums_gradients: ClassVar[bool] = True
 
     def __init__(
         self,
-        loop: Loop,
-        layouts: Sequence[Layout],
+        loop: TrainingLoop,
+        layouts: Sequence[BucketLayout],
         exchange: BucketExchange,
         workers: dist.ProcessGroup,
         *,
         overlap: bool,
     ) -> None:
-        self._share, self._skip_unused, self._steady = loop.share, loop.skip_unused, loop.steady
+        self._get_batch_weight, self._skip_unused, self._static_graph = (
+            loop.batch_weight,
+            loop.skip_unused,
+            loop.static_graph,
+        )
         self.exchange, self._workers, self._overlap = exchange, workers, overlap
-        self._open, self._weight = False, 1.0
+        self._sync_started, self._weight = False, 1.0
         self._parameters = [parameter for layout in layouts for parameter in layout.parameters]
-        before = [parameter.grad for parameter in self._parameters]
-        self._buckets = GradientBuckets(layouts, self._start, overlap=False)
-        for parameter, gradient in zip(self._parameters, before, strict=True):
+        existing_grads = [parameter.grad for parameter in self._parameters]
+        self._buckets = GradientBuckets(layouts, self._start_bucket, overlap=False)
+        for parameter, gradient in zip(self._parameters, existing_grads, strict=True):
             parameter.grad = gradient
 
     @property
-    def hears_arrivals(self) -> bool:
+    def needs_grad_hooks(self) -> bool:
         return self._overlap
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
         self._buckets.flag_nonfinite(parameter, value)
 
-    def arrived(self, parameter: nn.Parameter, *, last: bool) -> None:
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if not self._overlap:
             return
-        self._buckets.adopt(parameter)
+        self._buckets.move_grad_to_bucket(parameter)
         if last:
-            if not self._open:
-                self._begin()
-            self._buckets.arrived(parameter)
+            if not self._sync_started:
+                self._begin_sync()
+            self._buckets.mark_grad_ready(parameter)
 
-    def gradients_ready(self) -> None:
+    def after_backward(self) -> None:
         self.start_all()
         self.wait_for_all()
 
     def start_all(self) -> None:
-        """Begin to exchange what has not begun."""
-        if not self._open:
-            self._begin()
+        """Start reducing all buckets that have not been started yet."""
+        if not self._sync_started:
+            self._begin_sync()
         used = [parameter.grad is not None for parameter in self._parameters] if self._skip_unused else ()
-        with repeats(self._buckets) if self._steady else nullcontext():
+        with repeated_region(self._buckets) if self._static_graph else nullcontext():
             self._buckets.flush()
         if self._skip_unused:
-            self._forget_unused(used)
+            self._clear_unused_grads(used)
 
     def wait_for_all(self) -> None:
-        """Until all gradients are global."""
+        """Block until all gradients are synchronized."""
         self.exchange.wait()
-        self._open = False
+        self._sync_started = False
 
-    def _forget_unused(self, used: Sequence[bool]) -> None:
-        anywhere = torch.tensor(used, dtype=torch.uint8, device=self._parameters[0].device)
-        dist.all_reduce(anywhere, dist.ReduceOp.MAX, group=self._workers)
-        for parameter, flag in zip(self._parameters, anywhere.tolist(), strict=True):
+    def _clear_unused_grads(self, used: Sequence[bool]) -> None:
+        used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=self._parameters[0].device)
+        dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._workers)
+        for parameter, flag in zip(self._parameters, used_on_any_rank.tolist(), strict=True):
             if not flag:
                 parameter.grad = None
 
-    def _begin(self) -> None:
-        self._open, self._weight = True, self._share()
-        self._buckets.open()
+    def _begin_sync(self) -> None:
+        self._sync_started, self._weight = True, self._get_batch_weight()
+        self._buckets.reset_pending()
 
-    def _start(self, bucket: Bucket) -> None:
+    def _start_bucket(self, bucket: Bucket) -> None:
         if self._weight != 1:
             bucket.flat.mul_(self._weight)
         self.exchange.start(bucket.flat)

@@ -1,6 +1,7 @@
-"""All workers start from the same model: in a user's loop checked by its shape and made so by its numbers.
+"""Ensures that all workers start from the same model.
 
-Where a task makes the model on every worker, its numbers are checked.
+In a user's loop, the model structure is compared and worker 0's weights are broadcast. For a task, each worker builds
+the model and the weights are compared.
 """
 
 from __future__ import annotations
@@ -18,98 +19,104 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import Loop
+from geartrain.training.core.hooks import TrainingLoop
 
-_TOGETHER = 25 * 2**20  # bytes that travel as one; chosen
+_BROADCAST_BUCKET_BYTES = 25 * 2**20  # chosen, not measured
 
 
-def check_same(strategy: str, loop: Loop, ctx: Context) -> None:
-    """Refuse workers that would not make the same calls, or not take the same steps with the same gradients."""
+def check_same_configuration(strategy: str, loop: TrainingLoop, ctx: Context) -> None:
+    """Raise `StrategyError` if workers differ in strategy, `attach` options, model structure or optimizer."""
     if ctx.num_workers == 1 or ctx.meta:
         return
-    parts = {
+    descriptions = {
         "strategy": [strategy],
         "accumulate, skip_unused or whether there is a batch_weight": [
-            f"{loop.accumulate} {loop.skip_unused} {isinstance(loop.share, BatchWeights)}"
+            f"{loop.num_microbatches} {loop.skip_unused} {isinstance(loop.batch_weight, BatchWeights)}"
         ],
         "names, shapes, types or frozen parts of the model": [
             *(f"{name} {tuple(p.shape)} {p.dtype} {p.requires_grad}" for name, p in loop.model.named_parameters()),
             *(f"{name} {tuple(b.shape)} {b.dtype}" for name, b in loop.model.named_buffers()),
         ],
-        "optimizer, its options or how far it has trained": _optimizer_lines(loop),
+        "optimizer, its options or how far it has trained": _describe_optimizer(loop),
     }
-    digests = [hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest() for lines in parts.values()]
-    numbers = [int.from_bytes(digest, "little", signed=True) for digest in digests]
-    mine = torch.tensor(numbers, device=_tensors(loop.model)[0].device)
-    found = [torch.empty_like(mine) for _ in range(ctx.num_workers)]
-    dist.all_gather(found, mine, group=ctx.workers)
-    others = [worker for worker, theirs in enumerate(found) if not torch.equal(theirs, found[0])]
-    if others:
-        differs = torch.stack(found).ne(found[0]).any(0).tolist()
+    digests = [hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest() for lines in descriptions.values()]
+    hashes = [int.from_bytes(digest, "little", signed=True) for digest in digests]
+    local_hashes = torch.tensor(hashes, device=_model_tensors(loop.model)[0].device)
+    gathered = [torch.empty_like(local_hashes) for _ in range(ctx.num_workers)]
+    dist.all_gather(gathered, local_hashes, group=ctx.workers)
+    mismatched_workers = [
+        worker for worker, worker_hashes in enumerate(gathered) if not torch.equal(worker_hashes, gathered[0])
+    ]
+    if mismatched_workers:
+        differs = torch.stack(gathered).ne(gathered[0]).any(0).tolist()
         raise StrategyError(
-            f"worker(s) {', '.join(map(str, others))} attach something different from worker 0; what differs: "
-            f"{'; '.join(what for what, other in zip(parts, differs, strict=True) if other)}.\n"
-            f"  here, on worker {ctx.rank}: {strategy}, num_microbatches={loop.accumulate}, "
+            f"worker(s) {', '.join(map(str, mismatched_workers))} attach something different from worker 0; what differs: "
+            f"{'; '.join(aspect for aspect, is_different in zip(descriptions, differs, strict=True) if is_different)}.\n"
+            f"  here, on worker {ctx.rank}: {strategy}, num_microbatches={loop.num_microbatches}, "
             f"{type(loop.optimizer).__name__}, "
-            f"{sum(tensor.numel() for tensor in _tensors(loop.model)):,} elements"
+            f"{sum(tensor.numel() for tensor in _model_tensors(loop.model)):,} elements"
         )
 
 
-def _optimizer_lines(loop: Loop) -> list[str]:
-    """What must be the same for optimizers that take the same steps; tensors by their shape alone."""
+def _describe_optimizer(loop: TrainingLoop) -> list[str]:
+    """Describe the optimizer as lines to compare across workers. State tensors give only shape and dtype."""
     names = {id(parameter): name for name, parameter in loop.model.named_parameters()}
     lines = [type(loop.optimizer).__name__]
     for group in loop.optimizer.param_groups:
-        lines += [f"{key} {_plain(value)}" for key, value in group.items() if key != "params"]
+        lines += [f"{key} {_stable_repr(value)}" for key, value in group.items() if key != "params"]
         lines += [names[id(parameter)] for parameter in group["params"]]
-    for parameter, key, value in _state(loop.optimizer):
-        shown = f"{tuple(value.shape)} {value.dtype}" if isinstance(value, Tensor) else _plain(value)
-        lines.append(f"{names.get(id(parameter))} {key} {shown}")
+    for parameter, key, value in _iter_optimizer_state(loop.optimizer):
+        text = f"{tuple(value.shape)} {value.dtype}" if isinstance(value, Tensor) else _stable_repr(value)
+        lines.append(f"{names.get(id(parameter))} {key} {text}")
     return lines
 
 
-def _plain(value: object) -> str:
-    """A setting in text; one whose text may name a place in memory, by its type."""
+def _stable_repr(value: object) -> str:
+    """Format a value for comparison, using only the type name if its repr might contain an address."""
     if isinstance(value, Tensor):
         return str(value.tolist())
     return repr(value) if isinstance(value, int | float | str | bytes | tuple | None) else type(value).__name__
 
 
-def _state(optimizer: Optimizer) -> Iterator[tuple[Tensor, str, object]]:
-    """(parameter, key, value) of what an optimizer keeps, in the order of its groups."""
+def _iter_optimizer_state(optimizer: Optimizer) -> Iterator[tuple[Tensor, str, object]]:
+    """Yield `(parameter, key, value)` for the optimizer state, in parameter group order."""
     for group in optimizer.param_groups:
         for parameter in group["params"]:
-            kept = optimizer.state.get(parameter, {})
-            yield from ((parameter, key, kept[key]) for key in sorted(kept, key=str))
+            optimizer_state = optimizer.state.get(parameter, {})
+            yield from ((parameter, key, optimizer_state[key]) for key in sorted(optimizer_state, key=str))
 
 
-def check_equal(model: nn.Module, ctx: Context) -> None:
-    """Refuse workers whose models differ in any bit of a parameter or buffer. Sends nothing and costs no virtual time.
+def check_same_weights(model: nn.Module, ctx: Context) -> None:
+    """Raise `StrategyError` unless parameters and buffers are bitwise equal on all workers.
 
-    All workers call it at the same point.
+    All workers must call this at the same point. It uses the control plane, so it adds no traffic or virtual time.
     """
     if ctx.num_workers == 1 or ctx.meta:
         return
     digest = hashlib.blake2b(digest_size=8)
     with uncharged():
-        for tensor in _tensors(model):
+        for tensor in _model_tensors(model):
             digest.update(tensor.contiguous().view(-1).view(torch.uint8).cpu().numpy().tobytes())
-    ledger = ctx.control_plane.ledger("weights at the start")
-    ledger.post([ctx.rank, digest.hexdigest()])
-    found: dict[int, list[str]] = {worker: [] for worker in range(ctx.num_workers)}
-    entries = ledger.read()
+    control_log = ctx.control_plane.open_control_log("weights at the start")
+    control_log.post([ctx.rank, digest.hexdigest()])
+    digests_by_worker: dict[int, list[str]] = {worker: [] for worker in range(ctx.num_workers)}
+    entries = control_log.read()
     while True:
-        for worker, theirs in entries:
-            found[worker].append(theirs)
-        # A program may make several models: this is the one that as many were checked before here as there.
-        nth = len(found[ctx.rank]) - 1
-        if all(len(digests) > nth for digests in found.values()):
+        for worker, worker_digest in entries:
+            digests_by_worker[worker].append(worker_digest)
+        # A program may build several models, so compare each worker's n-th digest.
+        check_index = len(digests_by_worker[ctx.rank]) - 1
+        if all(len(digests) > check_index for digests in digests_by_worker.values()):
             break
-        entries = ledger.wait()
-    others = [worker for worker, digests in found.items() if digests[nth] != found[0][nth]]
-    if others:
+        entries = control_log.wait()
+    mismatched_workers = [
+        worker
+        for worker, digests in digests_by_worker.items()
+        if digests[check_index] != digests_by_worker[0][check_index]
+    ]
+    if mismatched_workers:
         raise StrategyError(
-            f"worker(s) {', '.join(map(str, others))} start from different weights than worker 0, so averaging "
+            f"worker(s) {', '.join(map(str, mismatched_workers))} start from different weights than worker 0, so averaging "
             "them makes no sense.\n"
             "  make the task's model(seed) depend on the seed only: draw its weights inside "
             "torch.random.fork_rng() after torch.manual_seed(seed)"
@@ -117,28 +124,28 @@ def check_equal(model: nn.Module, ctx: Context) -> None:
 
 
 @torch.no_grad()
-def share_first(loop: Loop, ctx: Context) -> None:
-    """Parameters and buffers, and what the optimizer keeps for them, become those of worker 0."""
+def broadcast_initial_state(loop: TrainingLoop, ctx: Context) -> None:
+    """Broadcast worker 0's parameters, buffers and optimizer state to all workers."""
     if ctx.num_workers == 1:
         return
-    kept = [value for _, _, value in _state(loop.optimizer) if isinstance(value, Tensor)]
-    tensors = [*_tensors(loop.model), *kept]
-    for indices in assign_buckets([t.nbytes for t in tensors], [t.device for t in tensors], _TOGETHER):
+    optimizer_state = [value for _, _, value in _iter_optimizer_state(loop.optimizer) if isinstance(value, Tensor)]
+    tensors = [*_model_tensors(loop.model), *optimizer_state]
+    for indices in assign_buckets([t.nbytes for t in tensors], [t.device for t in tensors], _BROADCAST_BUCKET_BYTES):
         parts = [tensors[index] for index in indices]
-        # As bytes, so that types may be mixed, and types travel that a backend does not know.
+        # Send raw bytes, to mix dtypes in a bucket and support dtypes that the backend does not.
         flat = torch.cat([part.contiguous().view(-1).view(torch.uint8) for part in parts]).to(ctx.device)
         dist.broadcast(flat, group=ctx.workers, group_src=0)
         if ctx.rank:
             for part, values in zip(parts, flat.split([part.nbytes for part in parts]), strict=True):
-                # Cloned where a tensor does not begin at a multiple of its element.
+                # Clone because the slice may not be aligned to the element size.
                 part.copy_(values.clone().view(part.dtype).view(part.shape))
 
 
-def _tensors(model: nn.Module) -> list[Tensor]:
-    """Parameters and buffers, each once."""
-    return [tensor.detach() for tensor in _each(model)]
+def _model_tensors(model: nn.Module) -> list[Tensor]:
+    """Return the model's parameters and buffers, detached and without duplicates."""
+    return [tensor.detach() for tensor in _iter_params_and_buffers(model)]
 
 
-def _each(model: nn.Module) -> Iterator[Tensor]:
+def _iter_params_and_buffers(model: nn.Module) -> Iterator[Tensor]:
     yield from model.parameters()
     yield from model.buffers()

@@ -1,4 +1,4 @@
-"""`Stateful`: a running part that names the attributes of which its state consists, and is saved and loaded by them."""
+"""A mixin that derives `state_dict` and `load_state_dict` from a list of attribute names."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from torch import Tensor
 
 
 class Stateful:
-    """Saves what it names.
+    """Mixin that saves and restores the attributes listed in `saved`.
 
     Attributes:
-        saved: names of attributes: plain values, tensors and lists of them, which are loaded in place, dataclasses,
-            random generators, and parts with a `state_dict` of their own, such as models and optimizers. In the state
-            they stand without underscores.
+        saved: Attribute names. Supported values are plain values, tensors and lists of tensors (restored in place),
+            dataclasses, generators, and objects with a `state_dict`. State dict keys omit leading and trailing
+            underscores.
     """
 
     saved: ClassVar[tuple[str, ...]] = ()
 
     def state_dict(self) -> dict[str, Any]:
-        """What is needed to go on as if nothing had happened; between steps."""
-        return {name.strip("_"): _state_of(getattr(self, name)) for name in self.saved}
+        """Return the state needed to resume training exactly. Call between steps."""
+        return {name.strip("_"): _get_state(getattr(self, name)) for name in self.saved}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for name in self.saved:
-            setattr(self, name, _loaded(getattr(self, name), state[name.strip("_")]))
+            setattr(self, name, _restore_value(getattr(self, name), state[name.strip("_")]))
 
 
-def _state_of(value: Any) -> Any:
+def _get_state(value: Any) -> Any:
     if isinstance(value, torch.Generator):
         return value.get_state()
     if hasattr(value, "state_dict"):
@@ -38,8 +38,8 @@ def _state_of(value: Any) -> Any:
 
 
 @torch.no_grad()
-def _loaded(value: Any, state: Any) -> Any:
-    """The value with this state: the same object where it has a state of its own, or is made of tensors."""
+def _restore_value(value: Any, state: Any) -> Any:
+    """Return `value` restored from `state`. Tensors and stateful objects are updated in place."""
     if isinstance(value, torch.Generator):
         value.set_state(state)
     elif hasattr(value, "load_state_dict"):
@@ -48,9 +48,9 @@ def _loaded(value: Any, state: Any) -> Any:
         return type(value)(**state)
     elif isinstance(value, Tensor) and isinstance(state, Tensor):
         value.copy_(state)
-    elif isinstance(value, list) and value and all(isinstance(one, Tensor) for one in value):
-        for tensor, one in zip(value, state, strict=True):
-            tensor.copy_(one)
+    elif isinstance(value, list) and value and all(isinstance(item, Tensor) for item in value):
+        for tensor, item in zip(value, state, strict=True):
+            tensor.copy_(item)
     else:
         return state
     return value

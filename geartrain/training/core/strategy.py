@@ -1,4 +1,4 @@
-"""`Strategy`: a frozen value that says how ranks train together, and what it says of itself."""
+"""The `Strategy` base class and the metadata that strategies declare."""
 
 from __future__ import annotations
 
@@ -8,70 +8,70 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 from geartrain.common.errors import StrategyError, TaskError
-from geartrain.perf.cluster.placement import Placement, ServicePlace
+from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import Attachment, Loop
-from geartrain.training.core.options import check_settings
-from geartrain.training.core.strategy_format import render
+from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.options import validate_options
+from geartrain.training.core.strategy_format import format_strategy
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service, Task, Worker
 
 
 @dataclass(frozen=True, kw_only=True)
 class Paper:
-    """Where a method comes from.
+    """A citation of the paper that a strategy implements.
 
     Attributes:
-        title, authors, year: as printed.
-        where: arXiv id or venue.
-        part: section, equation or algorithm that the code follows.
+        title, authors, year: As published.
+        venue: arXiv id or publication venue.
+        section: The section, equation or algorithm that the code follows.
     """
 
     title: str
     authors: str
     year: int
-    where: str
-    part: str = ""
+    venue: str
+    section: str = ""
 
     def __str__(self) -> str:
-        return f"{self.authors}: {self.title} ({self.year}, {self.where}{', ' + self.part if self.part else ''})"
+        return f"{self.authors}: {self.title} ({self.year}, {self.venue}{', ' + self.section if self.section else ''})"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Needs:
-    """What a strategy asks of the engine, the task and the user's program.
+class Requirements:
+    """A strategy's requirements on the engine, the task and the user's training loop.
 
     Attributes:
-        any_source: receives from whoever sends first.
-        lanes: second activities on a rank.
-        data_dependent: what goes on the wire, or when, depends on the numbers (so it cannot run on shapes alone).
-        attachable: can be put into an unchanged training loop.
-        closure: such a loop has to step with `optimizer.step(closure)`, as gradients are computed a second time.
-        ordered_model: needs a model that is a chain of parts, like those of the task's `cuts()`.
-        modules: runs the modules of those parts itself, so that shapes alone are not enough.
-        timed: how much it sends, or in what pieces, follows from times that it measures.
-        own_samples: how many samples a step has is decided by time, and not by the global batch.
-        adding_switch: a switch that adds numbers.
+        any_source: It receives messages without specifying the sender.
+        background_tasks: It runs background tasks on a rank.
+        data_dependent: Its communication depends on tensor values, so it cannot run on meta tensors.
+        attachable: It can be used in an existing training loop with `attach`.
+        closure: That loop must call `optimizer.step(closure)`, because gradients are computed twice.
+        sequential_model: The model must be a sequence of blocks, such as those of `Task.split_points()`.
+        modules: It calls those blocks itself, so a workload's shapes are not enough.
+        timing_dependent: The size or grouping of its messages depends on times that it measures.
+        dynamic_batch_size: Elapsed time, not the global batch size, determines the samples per step.
+        aggregating_switch: It needs a network switch with in-network aggregation.
     """
 
     any_source: bool = False
-    lanes: bool = False
+    background_tasks: bool = False
     data_dependent: bool = False
     attachable: bool = False
     closure: bool = False
-    ordered_model: bool = False
+    sequential_model: bool = False
     modules: bool = False
-    timed: bool = False
-    own_samples: bool = False
-    adding_switch: bool = False
+    timing_dependent: bool = False
+    dynamic_batch_size: bool = False
+    aggregating_switch: bool = False
 
 
-Effect = Literal["exact", "rescaled", "late", "local", "lossy", "gossip", "asynchronous"]
+TrainingEffect = Literal["exact", "rescaled", "late", "local", "lossy", "gossip", "asynchronous"]
 
-EFFECTS: Mapping[Effect, str] = {
+EFFECT_DESCRIPTIONS: Mapping[TrainingEffect, str] = {
     "exact": "same weights as one process with the whole batch, up to floating-point rounding",
     "rescaled": "exact gradients, with a rescaled learning rate",
     "late": "gradients are applied one step late",
@@ -80,9 +80,9 @@ EFFECTS: Mapping[Effect, str] = {
     "gossip": "each worker averages its model with a few others at a time",
     "asynchronous": "updates are applied as they arrive, from gradients computed on older weights",
 }
-"""What a method does to learning."""
+"""Describes how each class of strategy changes the result of training."""
 
-Searched = Mapping[str, Sequence[str]]
+SearchSpace = Mapping[str, Sequence[str]]
 
 OnLostWorker = Literal["survives", "restarts", "ends"]
 OnResize = Literal["equal", "own", "parts", "refused"]
@@ -90,177 +90,182 @@ OnResize = Literal["equal", "own", "parts", "refused"]
 
 @dataclass(frozen=True)
 class Equivalence:
-    """A setting in which a strategy must give the same weights as another one.
+    """Declares that a special case of a strategy must produce the same weights as another strategy.
 
     Attributes:
-        special: the strategy in its special setting.
-        relation: "equals": bit for bit on integer-valued data and at two workers; "close": bit for bit where nothing is
-            rounded, as on integer-valued data, and within `tolerance` elsewhere.
-        other: the simpler strategy.
-        num_workers: only for this many workers, if given.
-        linear: only with an optimizer whose update is linear in the gradients: SGD, also with momentum.
-        tolerance: relative and absolute, of "close".
+        special_case: The strategy with the options for which the equivalence holds.
+        relation: "equals" means bitwise equal on integer-valued data and with two workers. "close" means bitwise equal
+            if no rounding occurs, as on integer-valued data, and within `tolerance` otherwise.
+        reference: The simpler strategy to compare with.
+        num_workers: If set, the equivalence holds only for this many workers.
+        needs_linear_optimizer: It holds only if the update is linear in the gradients, as in SGD with or without
+            momentum.
+        tolerance: Relative and absolute tolerance for "close".
     """
 
-    special: Strategy
+    special_case: Strategy
     relation: Literal["equals", "close"]
-    other: Strategy
+    reference: Strategy
     num_workers: int | None = None
-    linear: bool = False
+    needs_linear_optimizer: bool = False
     tolerance: float = 1e-6
 
 
 @dataclass(frozen=True)
 class Roles:
-    """The services that exist beside the workers, and where they like to live."""
+    """The service ranks, such as parameter servers, that a strategy needs, with their preferred placement."""
 
-    services: tuple[ServicePlace, ...] = field(default=())
+    services: tuple[ServicePlacement, ...] = field(default=())
 
 
 class Strategy(ABC):
-    """How ranks train together.
+    """Base class for distributed training strategies.
 
-    Subclasses are frozen, keyword-only dataclasses of hyperparameters, with defaults for all.
+    Subclasses are frozen, keyword-only dataclasses whose fields are the options. Every option needs a default.
 
     Attributes:
-        effect: what it does to learning, see `EFFECTS`. `plan` lets "exact" methods compete by seconds alone, and the
-            conformance suite holds them to the word.
-        plain_alone: one worker gets the weights of a loop without a strategy, to the bit.
-        runs: false for a program of others that is only predicted.
-        no_loop: why it does not work in a user's own loop, where `needs.attachable` is false; "" if it has servers.
-        searched: setting -> values that `plan` tries, in the words of the command line.
-        on_lost_worker: what training does when the process or machine of a worker is gone: "survives": the others go
-            on; "restarts": all begin again from the last checkpoint; "ends": its state cannot be saved, so it is over.
-        on_resize: what a worker begins with when another number of workers goes on from a saved state: "equal": the
-            state of any, as all have the same; "own": its own, and one that joins that of a peer; "parts": its part of
-            the model, cut anew; "refused": the state belongs to the number of workers that saved it.
+        effect: How the strategy changes training; see `EFFECT_DESCRIPTIONS`. `plan` ranks "exact" strategies by time
+            alone, and the conformance suite verifies that they are exact.
+        matches_single_process: Whether a single worker produces bitwise the same weights as a plain training loop.
+        is_runnable: False for a model of an external framework, which can only be predicted.
+        attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
+            empty if it uses servers.
+        search_space: The values that `plan` tries for each option, in command-line syntax.
+        on_lost_worker: Behavior when a worker's process or node fails. "survives": the others continue. "restarts": all
+            restart from the last checkpoint. "ends": the run ends, because its state cannot be saved.
+        on_resize: The state that a worker loads when resuming with a different number of workers. "equal": any
+            worker's, since all are identical. "own": its own, or a peer's if it is new. "parts": its shard of the
+            resharded model. "refused": resizing is not supported.
     """
 
     name: ClassVar[str]
     paper: ClassVar[Paper]
-    effect: ClassVar[Effect] = "exact"
-    needs: ClassVar[Needs] = Needs()
-    plain_alone: ClassVar[bool] = True
-    runs: ClassVar[bool] = True
-    no_loop: ClassVar[str] = ""
-    searched: ClassVar[Searched] = {}
+    effect: ClassVar[TrainingEffect] = "exact"
+    requirements: ClassVar[Requirements] = Requirements()
+    matches_single_process: ClassVar[bool] = True
+    is_runnable: ClassVar[bool] = True
+    attach_unsupported_reason: ClassVar[str] = ""
+    search_space: ClassVar[SearchSpace] = {}
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"
     on_resize: ClassVar[OnResize] = "refused"
 
     def __post_init__(self) -> None:
-        """StrategyError for settings that are not what their types say, see `geartrain.training.core.options`.
+        """Validate the options against their annotations, raising `StrategyError` if one is invalid.
 
-        A method whose settings depend on each other adds its own checks to these.
+        Extend this to check constraints between options. See `geartrain.training.core.options`.
         """
-        check_settings(self)
+        validate_options(self)
 
     def __str__(self) -> str:
-        return render(self)
+        return format_strategy(self)
 
     def roles(self, num_workers: int) -> Roles:
+        """Return the service ranks needed in addition to `num_workers` workers. The default is none."""
         return Roles()
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        """Make this rank's running part. All ranks call it at the same point of the program.
+        """Create this rank's `Worker` or `Service`. All ranks must call this at the same point.
 
-        By default a worker that trains the task by what `attach` gives. Methods whose program is their own have one of
-        theirs: servers, pipelines, split models.
+        The default is a `TaskWorker` that uses the hooks from `attach`. Override it if the strategy needs its own
+        training step, as with servers, pipelines and sharded models.
         """
         return TaskWorker(ctx, task, self.attach)
 
-    def planned(
-        self, workload: Workload | None, place: Placement, batch: int, model: ComputeModel = ROOFLINE
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Strategy:
-        """This strategy with all decided that depends on the model and the cluster; itself where nothing does.
+        """Return the strategy with its model- and cluster-dependent options resolved, or `self` if it has none.
 
-        A program that runs a strategy asks for it once, before the ranks start: all of them then bind the same value.
+        Called once before the ranks start, so that all of them bind the same strategy.
 
         Args:
-            workload: the shape of one step; None where it is not known.
-            place, batch, model: as for `cost`.
+            workload: Description of one training step, or None if unknown.
+            placement, batch, compute_model: See `cost`.
         """
         return self
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        """Which share of every global batch a worker is given: (number of the share, how many there are).
+        """Return `(shard_index, num_shards)`, the part of each global batch that a worker receives.
 
-        (0, 1) is the whole batch, for methods whose workers do different things with the same samples.
+        `(0, 1)` is the entire batch, for model-parallel workers that all process the same samples.
         """
         return rank, num_workers
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        """Make this worker's part: what happens at the points of a training step.
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        """Create this worker's `StepHooks` for `loop`.
 
-        All workers call it at the same point, with models that are equal to the bit. In a loop of the user's only where
-        `needs` say `attachable`.
+        All workers call this at the same point, with bitwise equal models. It is called for a user's loop only if
+        `requirements.attachable` is set.
         """
         raise StrategyError(f"{self.name} has neither an `attach` nor a `bind`, so it says nothing of how to train")
 
     @property
-    def cycle(self) -> int:
-        """Steps after which what is sent repeats itself, e.g. the period of local updates."""
+    def cycle_steps(self) -> int:
+        """The number of steps after which the communication pattern repeats, e.g. the period of local SGD."""
         return 1
 
     @property
-    def settles_after(self) -> int:
-        """Steps at the start in which the method measures, so that later ones are not like them.
+    def profiling_steps(self) -> int:
+        """The number of initial steps in which the strategy takes measurements.
 
-        Means of runs on shapes, which stand for all steps to come, leave them out.
+        These steps are not representative, so timing-only runs exclude them from averages.
         """
         return 0
 
     @property
-    def has_closed_form(self) -> bool:
-        """Whether `cost` says what a step takes; where it does not, `predict` simulates some steps."""
+    def has_analytical_model(self) -> bool:
+        """Whether the strategy implements `cost`. If not, `predict` simulates a few steps instead."""
         return type(self).cost is not Strategy.cost
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        """The closed form of one step with a global batch of `batch` samples; the mean over a `cycle`.
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        """Return the analytical cost of one training step, averaged over `cycle_steps` steps.
 
-        Not needed: it makes `plan` and `sweep` fast.
-
-        Bytes and messages are exact, from the second cycle on and without what ends the run.
+        Implementing this is optional and speeds up `plan` and `sweep`. Byte and message counts are exact from the
+        second cycle on, excluding shutdown traffic.
 
         Args:
-            workload: the shape of one step.
-            place: where the workers and the services of `roles` live.
-            batch: samples of all workers together.
-            model: prices what devices compute.
+            workload: Description of one training step.
+            placement: Assignment of workers and services to devices.
+            batch: Global batch size.
+            compute_model: Estimates compute time on the devices.
         """
         raise StrategyError(f"{self.name} has no analytical model; `geartrain predict` simulates it")
 
     def equivalences(self) -> Sequence[Equivalence]:
+        """Return the special cases in which this strategy must match a simpler one."""
         return ()
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        """The state for worker `rank` of `num_workers`, from what another number of workers saved.
+        """Return the state for worker `rank` from a checkpoint saved by a different number of workers.
 
-        By default as `on_resize` says; a service takes the state of the service in its place.
+        The default follows `on_resize`. Services are not resharded; each loads the state saved at its index.
 
         Args:
-            states: the workers' `state_dict`s, in rank order; each is read from its file when it is looked at.
+            states: The saved worker state dicts in rank order, each read from disk on access.
         """
         if self.on_resize == "refused":
             raise StrategyError(f"{self.name} cannot continue with {num_workers} workers from a state of {len(states)}")
         return states[0 if self.on_resize == "equal" else rank % len(states)]
 
 
-def check_shapes(strategy: Strategy) -> None:
-    """StrategyError where shapes without numbers do not say what a strategy sends, or when."""
-    if strategy.needs.data_dependent:
+def check_supports_meta(strategy: Strategy) -> None:
+    """Raise `StrategyError` if the strategy's communication depends on values, which meta tensors lack."""
+    if strategy.requirements.data_dependent:
         raise StrategyError(
             f"what {strategy.name} sends depends on the values of gradients, and here are only their shapes.\n"
             "  train with it: geartrain compare --task NAME"
         )
 
 
-def check_samples(strategy: Strategy, num_workers: int, batch: int) -> None:
-    """TaskError where a batch has fewer samples than shares; workers that split a model have a share in common."""
-    _, shares = strategy.data_shard(0, num_workers)
-    if shares <= batch:
+def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
+    """Raise `TaskError` if the global batch has fewer samples than there are data-parallel replicas."""
+    _, num_shards = strategy.data_shard(0, num_workers)
+    if num_shards <= batch:
         return
-    copies = "" if shares == num_workers else f", who hold {shares} copies of the model"
+    replicas_note = "" if num_shards == num_workers else f", who hold {num_shards} copies of the model"
     raise TaskError(
-        f"a global batch of {batch} cannot be split among {num_workers} workers{copies}: each needs at least one "
-        f"sample.\n  give a batch of {shares} or more, or fewer workers"
+        f"a global batch of {batch} cannot be split among {num_workers} workers{replicas_note}: each needs at least one "
+        f"sample.\n  give a batch of {num_shards} or more, or fewer workers"
     )

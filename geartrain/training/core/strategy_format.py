@@ -1,34 +1,37 @@
-"""A strategy as text: `name:key=value,key=value`. What reads it back is `geartrain.training.core.strategy_parse`."""
+"""Formats strategies as `name:key=value,key=value`, the inverse of `strategy_parse`."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from geartrain.common.units import format_exact
-from geartrain.training.core.options import Kind, fields_of, kinds_of
+from geartrain.training.core.options import OptionType, option_fields, option_types
 
 
-def render(strategy: Any) -> str:
-    """`name:key=value,...` with the fields that differ from their defaults; reads back to an equal strategy."""
+def format_strategy(strategy: Any) -> str:
+    """Return `name:key=value,...` with the non-default options. Parsing it gives an equal strategy."""
     parts = [
         f"{field.name}={text}"
-        for field, text in zip(fields_of(type(strategy)), written(strategy).values(), strict=True)
+        for field, text in zip(option_fields(type(strategy)), format_options(strategy).values(), strict=True)
         if getattr(strategy, field.name) != field.default
     ]
     return f"{strategy.name}:{','.join(parts)}" if parts else strategy.name
 
 
-def written(strategy: Any) -> dict[str, str]:
-    """All settings, in the words of the command line."""
-    return {name: write(getattr(strategy, name), kind) for name, kind in kinds_of(type(strategy)).items()}
+def format_options(strategy: Any) -> dict[str, str]:
+    """Return all options of a strategy by name, in command-line syntax."""
+    return {
+        name: format_option_value(getattr(strategy, name), option_type)
+        for name, option_type in option_types(type(strategy)).items()
+    }
 
 
-def write(value: Any, kind: Kind) -> str:
-    """A value of this kind in the words of the command line."""
+def format_option_value(value: Any, option_type: OptionType) -> str:
+    """Format one option value in command-line syntax."""
     if value is None:
         return "none"
     if isinstance(value, bool):
         return str(value).lower()
-    if kind.size:
+    if option_type.is_size:
         return format_exact(value, "size").replace(" ", "")
     return str(value) if isinstance(value, str) else repr(value)

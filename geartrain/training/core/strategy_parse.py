@@ -1,8 +1,7 @@
-"""Strategies as text and as tables: `name:key=value,key=value`, and back.
+"""Parses strategies from `name:key=value,key=value` strings and from TOML tables.
 
-Values are numbers, `true` and `false`, `none`, one of a field's choices, or a size with its unit (`25MiB`; a bare
-number for a size is an error). Rendering names only what differs from the defaults; what it gives reads back to an
-equal strategy.
+A value is a number, `true`, `false`, `none`, one of the option's choices, or a size with a unit (`25MiB`). A size
+without a unit is an error.
 """
 
 from __future__ import annotations
@@ -11,72 +10,72 @@ from collections.abc import Mapping
 from dataclasses import MISSING
 from typing import Any, TypeVar
 
-from geartrain.common.errors import StrategyError, UnitError, UnknownName
-from geartrain.common.spec_string import number, split_pairs, whole_number
+from geartrain.common.errors import StrategyError, UnitError, UnknownNameError
+from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
 from geartrain.common.units import parse_size
-from geartrain.training.core.options import Kind, fields_of, kinds_of, misfit
+from geartrain.training.core.options import OptionType, invalid_option_error, option_fields, option_types
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import write
+from geartrain.training.core.strategy_format import format_option_value
 
-_Given = TypeVar("_Given", bound=Strategy)
+_StrategyT = TypeVar("_StrategyT", bound=Strategy)
 
 
-def split_list(text: str) -> list[str]:
-    """Cut a list at its commas; an item with `=` and no `:` before it belongs to the strategy on its left."""
+def split_strategy_list(text: str) -> list[str]:
+    """Split a comma-separated list of strategies. A bare `key=value` belongs to the preceding strategy."""
     items: list[str] = []
-    for piece in (piece.strip() for piece in text.split(",")):
-        if not piece:
+    for token in (token.strip() for token in text.split(",")):
+        if not token:
             raise StrategyError(f"{text!r} has an empty item; write strategies as name:key=value,key=value,name,...")
-        if "=" not in piece or ":" in piece.partition("=")[0]:
-            items.append(piece)
+        if "=" not in token or ":" in token.partition("=")[0]:
+            items.append(token)
         elif not items:
-            raise StrategyError(f"{text!r} begins with an option; put the name of a strategy before {piece!r}")
+            raise StrategyError(f"{text!r} begins with an option; put the name of a strategy before {token!r}")
         else:
-            items[-1] += ("," if ":" in items[-1] else ":") + piece
+            items[-1] += ("," if ":" in items[-1] else ":") + token
     return items
 
 
-def split_settings(text: str) -> tuple[str, dict[str, str]]:
-    """The name and the settings of one strategy."""
+def split_name_and_options(text: str) -> tuple[str, dict[str, str]]:
+    """Split a strategy string into its name and a dict of unparsed options."""
     name, _, rest = text.strip().partition(":")
-    return name.strip(), split_pairs(rest, text, StrategyError)
+    return name.strip(), parse_key_values(rest, text, StrategyError)
 
 
-def build(kind: type[_Given], settings: Mapping[str, Any]) -> _Given:
-    """Make a strategy from settings, each a text or, as in a TOML table, a value of its own type."""
-    kinds = kinds_of(kind)
+def build_strategy(strategy_cls: type[_StrategyT], options: Mapping[str, Any]) -> _StrategyT:
+    """Construct a strategy from options given as strings or, as in a TOML table, as typed values."""
+    types_by_name = option_types(strategy_cls)
     values = {}
-    for key, given in settings.items():
-        if key not in kinds:
-            raise UnknownName(f"key of strategy {kind.name!r}", key, kinds)
-        values[key] = _read(kind.name, key, given, kinds[key])
-    return kind(**values)
+    for key, raw_value in options.items():
+        if key not in types_by_name:
+            raise UnknownNameError(f"key of strategy {strategy_cls.name!r}", key, types_by_name)
+        values[key] = _parse_option_value(strategy_cls.name, key, raw_value, types_by_name[key])
+    return strategy_cls(**values)
 
 
-def describe(kind: type[Strategy]) -> dict[str, str]:
-    """Key -> what may stand there and its default, for lists."""
-    kinds = kinds_of(kind)
+def describe_options(strategy_cls: type[Strategy]) -> dict[str, str]:
+    """Return a description of each option's valid values and default, by option name."""
+    types_by_name = option_types(strategy_cls)
     return {
-        field.name: f"{kinds[field.name]} ({write(field.default, kinds[field.name])})"
-        for field in fields_of(kind)
+        field.name: f"{types_by_name[field.name]} ({format_option_value(field.default, types_by_name[field.name])})"
+        for field in option_fields(strategy_cls)
         if field.default is not MISSING
     }
 
 
-def _read(name: str, key: str, given: Any, kind: Kind) -> Any:
-    """The value that a text, or a value from a table, stands for."""
-    text = str(given).lower() if isinstance(given, bool) else str(given).strip()
-    if text == "none" and kind.optional:
+def _parse_option_value(name: str, key: str, raw_value: Any, option_type: OptionType) -> Any:
+    """Convert a string or TOML value to the option's type. Raises `StrategyError` if that fails."""
+    text = str(raw_value).lower() if isinstance(raw_value, bool) else str(raw_value).strip()
+    if text == "none" and option_type.optional:
         return None
     try:
-        if kind.size:
-            return parse_size(given)
-        if kind.choices:
-            return {str(choice): choice for choice in kind.choices}[text]
-        if kind.type is bool:
+        if option_type.is_size:
+            return parse_size(raw_value)
+        if option_type.choices:
+            return {str(choice): choice for choice in option_type.choices}[text]
+        if option_type.type is bool:
             return {"true": True, "false": False}[text.lower()]
-        return {int: whole_number, float: number}.get(kind.type, kind.type)(text)
+        return {int: parse_int, float: parse_float}.get(option_type.type, option_type.type)(text)
     except UnitError as error:
-        raise StrategyError(f"{name}: {key}={given!r} does not fit. {error}") from error
+        raise StrategyError(f"{name}: {key}={raw_value!r} does not fit. {error}") from error
     except (KeyError, ValueError) as error:
-        raise misfit(name, key, given, kind) from error
+        raise invalid_option_error(name, key, raw_value, option_type) from error

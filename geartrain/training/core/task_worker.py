@@ -1,7 +1,7 @@
-"""`TaskWorker`: trains a task by a strategy's `Attachment`, as a loop of the user's would.
+"""The default `Worker`, which trains a task by calling a strategy's `StepHooks`.
 
-g_i <- d(mean loss of worker i)/dw                    the attachment hears of gradients as they come
-gradients_ready, before_step, step, after_step        what they do is the method
+Each step runs forward and backward, calling `on_grad_ready` for each gradient, and then calls `after_backward`,
+`before_step`, `step` and `after_step`.
 """
 
 from __future__ import annotations
@@ -16,152 +16,158 @@ import torch
 from torch import Tensor
 
 from geartrain.training.core.backward import (
+    batch_to_device,
+    find_nonfinite_flag_param,
     is_nonfinite,
-    nonfinite_flag_of,
-    on_device,
-    same_pass,
-    update,
+    static_graph_region,
+    step_optimizer,
     weighted_backward,
 )
-from geartrain.training.core.buckets import trainable
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import Attachment, Loop
-from geartrain.training.core.initial_sync import check_equal
-from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, in_passes
+from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.initial_sync import check_same_weights
+from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, iter_microbatches
 
 
 class TaskWorker(Worker):
-    """Makes the task's model and optimizer, and drives what `attach` gives for them.
+    """Builds a task's model and optimizer and trains them with a strategy's `StepHooks`.
 
     Args:
-        ctx: of the rank.
-        task: what is trained.
-        attach: the strategy's, see `Strategy.attach`.
-        take: how a step gets its samples; the worker's share of the next global batch unless given.
-        passes: forwards and backwards of a step, each on a part of the samples, for a method that sums gradients and
-            looks at those of each part; None: one with all samples.
+        ctx: This rank's context.
+        task: The task to train.
+        attach: Creates the hooks; see `Strategy.attach`.
+        next_batch: Returns the samples for a step. Defaults to this worker's shard of the next global batch.
+        num_microbatches: Micro-batches per step, for strategies that sum gradients and inspect those of each
+            micro-batch. None runs the batch in one pass.
 
     Attributes:
-        attachment: the running method.
+        step_hooks: The hooks returned by `attach`.
     """
 
     def __init__(
         self,
         ctx: Context,
         task: Task,
-        attach: Callable[[Context, Loop], Attachment],
-        take: Callable[[Batches], Batch] = lambda batches: batches.take(),
-        passes: int | None = None,
+        attach: Callable[[Context, TrainingLoop], StepHooks],
+        next_batch: Callable[[Batches], Batch] = lambda batches: batches.take(),
+        num_microbatches: int | None = None,
     ) -> None:
-        self._ctx, self._task, self._take, self._passes = ctx, task, take, passes
+        self._ctx, self._task, self._next_batch, self._num_microbatches = ctx, task, next_batch, num_microbatches
         self.model = task.model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag, self._parameters = nonfinite_flag_of(self.model), trainable(self.model)
+        self._nonfinite_flag, self._parameters = find_nonfinite_flag_param(self.model), trainable_parameters(self.model)
         self._optimizer = task.optimizer(self._parameters)
-        self._share = 1.0
-        self._batch: Batch | None = None  # of the step that is being taken
-        loop = Loop(
+        self._batch_weight = 1.0
+        self._batch: Batch | None = None  # the current step's batch
+        loop = TrainingLoop(
             self.model,
             self._optimizer,
-            passes or 1,
-            lambda: self._share,
+            num_microbatches or 1,
+            lambda: self._batch_weight,
             skip_unused=False,
-            of_task=True,
-            steady=task.steady,
-            again=self._backward_again,
+            is_task_loop=True,
+            static_graph=task.static_graph,
+            recompute_gradients=self._recompute_gradients,
         )
-        self.attachment = attach(ctx, loop)
-        if not self.attachment.sums_gradients:  # models that part must have been the same
-            check_equal(self.model, ctx)
-        self._update = partial(update, task, self._optimizer)
-        self._in_last_pass = True
-        arrived: Any = partial(self.attachment.arrived, last=True) if passes is None else self._arrived
-        hearing = self._parameters if self.attachment.hears_arrivals else ()
-        self._hooks = [parameter.register_post_accumulate_grad_hook(arrived) for parameter in hearing]
+        self.step_hooks = attach(ctx, loop)
+        if not self.step_hooks.sums_gradients:  # replicas that may diverge must start out equal
+            check_same_weights(self.model, ctx)
+        self._optimizer_step = partial(step_optimizer, task, self._optimizer)
+        self._in_last_microbatch = True
+        grad_hook: Any = (
+            partial(self.step_hooks.on_grad_ready, last=True) if num_microbatches is None else self._on_grad_ready
+        )
+        hooked_params = self._parameters if self.step_hooks.needs_grad_hooks else ()
+        self._hook_handles = [parameter.register_post_accumulate_grad_hook(grad_hook) for parameter in hooked_params]
 
     def step(self, batches: Batches) -> StepResult:
-        batch, attachment = on_device(self._take(batches), self._ctx.device), self.attachment
+        batch, step_hooks = batch_to_device(self._next_batch(batches), self._ctx.device), self.step_hooks
         self._batch = batch
         for parameter in self._parameters:
             parameter.grad = None
-        attachment.step_begins()
-        # With an update in it, forward is not the same each time.
-        with nullcontext() if attachment.applies_late else same_pass(self._task, self.model, batch):
-            loss = self._backward(batch) if self._passes is None else self._backwards(batch, self._passes)
+        step_hooks.before_forward()
+        # A deferred update runs inside forward, so forward is not the same in every step.
+        with nullcontext() if step_hooks.defers_updates else static_graph_region(self._task, self.model, batch):
+            loss = (
+                self._forward_backward(batch)
+                if self._num_microbatches is None
+                else self._accumulate_microbatches(batch, self._num_microbatches)
+            )
         if loss is None:
             return StepResult(None, batch.num_samples, updates=0)
-        attachment.observe(loss)
-        attachment.gradients_ready()
-        attachment.before_step()
-        attachment.step(self._update)
-        attachment.after_step()
-        value = None if self._ctx.meta else loss.item()
-        if value is not None and not math.isfinite(value):
-            attachment.apply_pending_updates()  # this worker leaves, and others may wait for its part of an update
-        return StepResult(value, batch.num_samples, values=attachment.record())
+        step_hooks.observe(loss)
+        step_hooks.after_backward()
+        step_hooks.before_step()
+        step_hooks.step(self._optimizer_step)
+        step_hooks.after_step()
+        loss_value = None if self._ctx.meta else loss.item()
+        if loss_value is not None and not math.isfinite(loss_value):
+            step_hooks.apply_pending_updates()  # this worker is about to exit, and others may be waiting for it
+        return StepResult(loss_value, batch.num_samples, values=step_hooks.step_metrics())
 
-    def _backward(self, batch: Batch) -> Tensor | None:
-        """Make the gradients; the mean loss over the samples. None where another worker's was not finite before."""
+    def _forward_backward(self, batch: Batch) -> Tensor | None:
+        """Compute the gradients and return the mean loss, or None if another worker's last loss was non-finite."""
         loss = self._task.loss(self.model, batch)
-        if self.attachment.applies_late:
-            self.attachment.forward_ended(self._nonfinite_flag)
+        if self.step_hooks.defers_updates:
+            self.step_hooks.after_forward(self._nonfinite_flag)
             if not self._ctx.meta and is_nonfinite(self._nonfinite_flag):
                 return None
-        if self.attachment.sums_gradients:
+        if self.step_hooks.sums_gradients:
             # loss - loss is 0, or NaN where the loss is not finite: all workers see it after the step (`is_nonfinite`).
-            self.attachment.flag_nonfinite(self._nonfinite_flag, loss.detach() - loss.detach())
+            self.step_hooks.flag_nonfinite(self._nonfinite_flag, loss.detach() - loss.detach())
             weighted_backward(loss, batch.weight)
         else:
-            self._share = batch.weight
+            self._batch_weight = batch.weight
             loss.backward()
         return loss.detach()
 
-    def _backward_again(self) -> None:
-        """See `Loop.again`."""
+    def _recompute_gradients(self) -> None:
+        """Recompute the current batch's gradients at the current weights and accumulate them."""
         batch = self._batch
         assert batch is not None, "a step has begun"
-        with same_pass(self._task, self.model, batch, "again"), torch.enable_grad():
+        with static_graph_region(self._task, self.model, batch, "again"), torch.enable_grad():
             weighted_backward(self._task.loss(self.model, batch), batch.weight)
 
-    def _backwards(self, batch: Batch, passes: int) -> Tensor:
-        """`_backward`, part by part."""
-        parts, total, flag = list(in_passes(batch, passes)), None, None
-        for part in parts:
-            self._in_last_pass = part is parts[-1]
-            loss = self._task.loss(self.model, part)
-            mine, share = loss.detach(), part.weight / batch.weight
-            total = mine * share if total is None else total + mine * share
-            flag = mine - mine if flag is None else flag + (mine - mine)
-            if self._in_last_pass:
-                self.attachment.flag_nonfinite(self._nonfinite_flag, flag)
-            weighted_backward(loss, part.weight)
-            self.attachment.pass_ended(part.weight)
+    def _accumulate_microbatches(self, batch: Batch, num_microbatches: int) -> Tensor:
+        """Run forward and backward on each micro-batch and return the mean loss."""
+        microbatches, total, flag = list(iter_microbatches(batch, num_microbatches)), None, None
+        for microbatch in microbatches:
+            self._in_last_microbatch = microbatch is microbatches[-1]
+            loss = self._task.loss(self.model, microbatch)
+            detached_loss, fraction = loss.detach(), microbatch.weight / batch.weight
+            total = detached_loss * fraction if total is None else total + detached_loss * fraction
+            flag = detached_loss - detached_loss if flag is None else flag + (detached_loss - detached_loss)
+            if self._in_last_microbatch:
+                self.step_hooks.flag_nonfinite(self._nonfinite_flag, flag)
+            weighted_backward(loss, microbatch.weight)
+            self.step_hooks.after_microbatch(microbatch.weight)
         assert total is not None, "there is at least one pass"
         return total
 
-    def _arrived(self, parameter: Any) -> None:
-        if self._in_last_pass:
-            self.attachment.arrived(parameter, last=True)
+    def _on_grad_ready(self, parameter: Any) -> None:
+        if self._in_last_microbatch:
+            self.step_hooks.on_grad_ready(parameter, last=True)
 
     def apply_pending_updates(self) -> None:
-        self.attachment.apply_pending_updates()
+        self.step_hooks.apply_pending_updates()
 
     def state_dict(self) -> dict[str, Any]:
-        # The attachment first: it waits for what is in flight.
-        attachment = self.attachment.state_dict()
-        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "attachment": attachment}
+        # Get the hooks' state first, because that waits for in-flight communication.
+        hooks_state = self.step_hooks.state_dict()
+        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "attachment": hooks_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
         self._optimizer.load_state_dict(state["optimizer"])
-        if state["attachment"]:  # one worker alone may have left none
-            self.attachment.load_state_dict(state["attachment"])
+        if state["attachment"]:  # may be empty if a single worker saved it
+            self.step_hooks.load_state_dict(state["attachment"])
 
     def finish(self) -> None:
-        self.attachment.finish()
+        self.step_hooks.finish()
 
     def close(self) -> None:
-        for hook in self._hooks:
+        for hook in self._hook_handles:
             hook.remove()
-        self.attachment.close()
+        self.step_hooks.close()
         for parameter in self._parameters:
             parameter.grad = None

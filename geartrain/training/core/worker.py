@@ -1,7 +1,7 @@
-"""The contracts between a task, a strategy and the loop that drives them: `Task`, `Batches`, `Worker`, `Service`.
+"""The `Task`, `Batches`, `Worker` and `Service` interfaces.
 
-A `Task` owns the factories (model, optimizer, loss, metric, data); a `Worker` owns the model and optimizer that it made
-from them and takes one training step at a time; a `Service` is a rank that serves workers and does not train.
+A `Task` defines the model, optimizer, loss, metric and data. A `Worker` builds its model and optimizer from the task
+and runs one training step at a time. A `Service`, such as a parameter server, supports the workers and does not train.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import RunError, StrategyError, TaskError
-from geartrain.perf.capture.blocks import block_parts
-from geartrain.perf.workload.spec import Part
-from geartrain.training.core.buckets import nonfinite_flag_of
+from geartrain.perf.capture.blocks import untraced_blocks
+from geartrain.perf.workload.spec import Block
+from geartrain.training.core.buckets import find_nonfinite_flag_param
 
 
 @dataclass(frozen=True)
 class Batch:
-    """Samples for one forward pass.
+    """The samples for one forward pass.
 
     Attributes:
-        inputs: first dimension is samples.
-        targets: first dimension is samples.
-        weight: these samples' share of the global batch, in (0, 1]; the weights of one global batch add up to 1, so
-            sum over ranks of `weight * mean loss` is the mean loss of the global batch.
+        inputs: Tensor of shape `(num_samples, ...)`.
+        targets: Tensor of shape `(num_samples, ...)`.
+        weight: Fraction of the global batch, in (0, 1]. The weights of a global batch sum to 1, so summing `weight *
+            mean_loss` over ranks gives the global mean loss.
     """
 
     inputs: Tensor
@@ -40,34 +40,34 @@ class Batch:
         return len(self.inputs)
 
 
-def in_passes(batch: Batch, passes: int) -> Iterator[Batch]:
-    """A batch in so many parts, as equal as can be; StrategyError where it has fewer samples."""
-    if batch.num_samples < passes:
+def iter_microbatches(batch: Batch, count: int) -> Iterator[Batch]:
+    """Split `batch` into `count` near-equal micro-batches. Raises `StrategyError` if it has too few samples."""
+    if batch.num_samples < count:
         raise StrategyError(
-            f"a worker's {batch.num_samples} sample(s) cannot be divided among {passes} passes; "
+            f"a worker's {batch.num_samples} sample(s) cannot be divided among {count} passes; "
             "give a larger batch, or fewer passes"
         )
-    inputs, targets = batch.inputs.tensor_split(passes), batch.targets.tensor_split(passes)
-    for one, other in zip(inputs, targets, strict=True):
-        yield Batch(one, other, batch.weight * len(one) / batch.num_samples)
+    inputs, targets = batch.inputs.tensor_split(count), batch.targets.tensor_split(count)
+    for micro_inputs, micro_targets in zip(inputs, targets, strict=True):
+        yield Batch(micro_inputs, micro_targets, batch.weight * len(micro_inputs) / batch.num_samples)
 
 
 class Batches(Protocol):
-    """One rank's share of the data: a fixed order of global batches, dealt to the workers, for any number of workers.
+    """One rank's data loader, which yields its shard of a fixed sequence of global batches.
 
-    The samples of global batch k are the same whatever the number of workers; worker r gets the r-th contiguous share
-    (the first `batch % num_workers` workers get one sample more).
+    Global batch k holds the same samples for any number of workers. Worker r gets the r-th contiguous shard, and the
+    first `batch % num_workers` workers get one extra sample.
     """
 
     def take(self, num_samples: int | None = None) -> Batch:
-        """The next samples: this rank's share of the next global batch, or as many as asked for from its own stream."""
+        """Return this rank's shard of the next global batch, or `num_samples` samples from its own stream."""
         ...
 
-    def deal(self, shares: Sequence[int]) -> None:
-        """From now on give each share of a global batch so many samples, in place of equally many."""
+    def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
+        """Split future global batches into shards of the given sizes instead of evenly."""
         raise TaskError(
             "the batches of this task can only be dealt in equal shares.\n"
-            "  leave out --batch-split (and `batch_split` of the cluster file), or give them a method deal(shares)"
+            "  leave out --batch-split (and `batch_split` of the cluster file), or give them a method set_local_batch_sizes(sizes)"
         )
 
     def state_dict(self) -> dict[str, Any]: ...
@@ -76,78 +76,85 @@ class Batches(Protocol):
 
 
 class Task(ABC):
-    """What is trained. All factories are deterministic: the same seed gives the same model on every rank and engine.
+    """Base class for a training problem: model, optimizer, loss, metric and data.
+
+    All factory methods must be deterministic: the same seed gives the same model on every rank and engine.
 
     Attributes:
-        name: as on the command line.
-        source: where the data comes from.
-        sample_kind: what samples are, in the plural.
-        falling: names of metrics of which less is better.
-        steady: whether forward, backward and update run the same operations in every step whose batch has the same
-            shape, whatever the numbers are. The simulator then looks at them once, and takes half the time.
-        arithmetic: the type in which the model computes, where it is another than that of its parameters.
+        name: The name used on the command line.
+        source: The origin of the data.
+        sample_kind: Plural noun for the samples.
+        lower_is_better: Names of the metrics for which lower values are better.
+        static_graph: Whether forward, backward and the optimizer step run the same operations for all batches of one
+            shape. The simulator then traces them once, which halves its run time.
+        compute_dtype: The dtype that the model computes in, if different from that of its parameters.
     """
 
     name: ClassVar[str]
     source: ClassVar[str]
     sample_kind: ClassVar[str] = "samples"
-    falling: ClassVar[frozenset[str]] = frozenset({"bits_per_byte", "error", "loss", "perplexity"})
-    steady: ClassVar[bool] = False
-    arithmetic: torch.dtype | None = None
+    lower_is_better: ClassVar[frozenset[str]] = frozenset({"bits_per_byte", "error", "loss", "perplexity"})
+    static_graph: ClassVar[bool] = False
+    compute_dtype: torch.dtype | None = None
 
     @abstractmethod
     def model(self, seed: int) -> nn.Module:
-        """A new model with the initial weights that belong to `seed`; leaves global random state as it was."""
+        """Return a new model initialized from `seed`, leaving the global RNG state unchanged."""
 
     @abstractmethod
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer: ...
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        """Return a new optimizer for `params`."""
+        ...
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Mean loss over the samples of the batch, a scalar."""
+        """Return the mean loss over `batch` as a scalar tensor."""
 
     @abstractmethod
     def metric(self, model: nn.Module) -> dict[str, float]:
-        """Quality on held-out data by name, the main one first, e.g. {"accuracy": 0.97}; empty when there is none."""
+        """Return metrics on held-out data, the main one first, e.g. `{"accuracy": 0.97}`. May be empty."""
 
     @abstractmethod
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        """This worker's share; `batch` is the global batch size, at least `num_workers`."""
+        """Return this worker's data loader. `batch` is the global batch size, at least `num_workers`."""
 
-    def cuts(self) -> Sequence[str] | None:
-        """Names of submodules that, in order, make up the model, for pipelines and gears.
+    def split_points(self) -> Sequence[str] | None:
+        """Return the names of the submodules that make up the model, in execution order.
 
-        None when it has no such order.
+        Pipeline and gear strategies split the model between them. Returns None if the model is not sequential.
         """
         return None
 
-    def parts(self, model: nn.Module) -> tuple[Part, ...]:
-        """What is gathered at a time when a model of this task is sharded: its `cuts()`, or parts of its structure."""
-        return block_parts(model, self.cuts())
+    def sharding_blocks(self, model: nn.Module) -> tuple[Block, ...]:
+        """Return the blocks that are all-gathered one at a time when `model` is sharded.
+
+        They follow `split_points()` if defined, and the module structure otherwise.
+        """
+        return untraced_blocks(model, self.split_points())
 
 
-def quality(task: Task, model: nn.Module) -> dict[str, float]:
-    """What `task.metric` says of a model; RunError when that is no dict of numbers."""
-    found: Any = task.metric(model)
+def evaluate_metrics(task: Task, model: nn.Module) -> dict[str, float]:
+    """Return `task.metric(model)` as floats. Raises `RunError` if it is not a dict of numbers."""
+    metrics: Any = task.metric(model)
     try:
-        return {str(name): float(value) for name, value in found.items()}
+        return {str(name): float(value) for name, value in metrics.items()}
     except (AttributeError, TypeError, ValueError) as error:
         raise RunError(
-            f"the metric of task {task.name!r} returned {str(found)[:60]!r}\n"
+            f"the metric of task {task.name!r} returned {str(metrics)[:60]!r}\n"
             '  return numbers by name, the main one first, like {"accuracy": 0.97}, or {} where there is none'
         ) from error
 
 
 @dataclass(frozen=True)
 class StepResult:
-    """What one step did on one worker.
+    """The result of one training step on one worker.
 
     Attributes:
-        loss: mean loss over the samples this worker used; None on a worker that saw none (or under meta tensors).
-        samples: number of samples this worker used.
-        updates: model updates applied.
-        staleness: age, in updates, of the weights that the gradient was computed at; None where a method has none.
-        values: what else the record of the step shall hold, by name, e.g. {"consensus_distance": 0.3}.
+        loss: Mean loss over this worker's samples. None if it had no samples or ran on meta tensors.
+        samples: Number of samples that this worker processed.
+        updates: Number of model updates applied.
+        staleness: Age, in updates, of the weights used to compute the gradient. None if not applicable.
+        values: Extra values to log for the step, e.g. `{"consensus_distance": 0.3}`.
     """
 
     loss: float | None
@@ -158,69 +165,67 @@ class StepResult:
 
 
 class Worker(ABC):
-    """The running strategy on one rank that trains. All state is made in the constructor.
+    """Base class for running a strategy on a training rank. Create all state in the constructor.
 
     Attributes:
-        model: the model being trained.
+        model: The model being trained.
     """
 
     model: nn.Module
 
     @property
     def nonfinite_flag(self) -> Tensor:
-        """A number of this becomes NaN in the step in which some worker's loss is not finite, see `is_nonfinite`."""
-        return nonfinite_flag_of(self.model)
+        """A tensor whose first element becomes NaN when any worker's loss is non-finite; see `is_nonfinite`."""
+        return find_nonfinite_flag_param(self.model)
 
     @abstractmethod
-    def step(self, batches: Batches) -> StepResult: ...
+    def step(self, batches: Batches) -> StepResult:
+        """Run one training step on the next samples from `batches`."""
+        ...
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:
-        """Everything needed to go on as if nothing had happened.
-
-        Model, optimizer, residuals, counters, what is in flight.
-        """
+        """Return the state needed to resume exactly: model, optimizer, residuals, counters and in-flight data."""
 
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
 
     def pause(self) -> None:
-        """The loop stands still after this step, to save or while a worker evaluates: nobody may wait for this one.
+        """Prepare to pause for checkpointing or evaluation, so that no rank is left waiting for this one.
 
         Called on all workers after the same step.
         """
         return
 
     def apply_pending_updates(self) -> None:
-        """Bring `model` up to date for a look at it between steps, without a change to what is learned.
+        """Apply deferred updates so that `model` can be read between steps. Must not change the training result.
 
-        For methods that apply updates late. Called on all workers at the same point, before an evaluation on the way
-        and before saving.
+        Called on all workers at the same point, before periodic evaluation and before checkpointing.
         """
         return
 
     def finish(self) -> None:
-        """Drain what is in flight, so that the model is the strategy's answer. Called once, after the last step."""
+        """Complete in-flight communication so that `model` has its final weights. Called once, after the last step."""
         return
 
-    def assemble(self) -> None:
-        """Make `model` whole, where this worker trains a part of it; the next step goes on with the part.
+    def gather_full_model(self) -> None:
+        """Gather the full weights into `model` if this worker holds only a shard. The next step uses the shard again.
 
-        Called on all workers at the same point, before each evaluation, after the last step, too.
+        Called on all workers at the same point before every evaluation, including the final one.
         """
         return
 
     def close(self) -> None:
-        """Leave no trace: hooks removed, services told to end, lanes ended. Called once, also after an error."""
+        """Remove hooks, shut down services and stop background tasks. Called once, even after an error."""
         return
 
 
 class Service(ABC):
-    """The running strategy on a rank that serves."""
+    """Base class for running a strategy on a non-training rank, such as a parameter server."""
 
     @abstractmethod
     def run(self) -> None:
-        """Serve until the workers say that they have finished."""
+        """Serve requests until the workers report that they have finished."""
 
     def state_dict(self) -> dict[str, Any]:
         return {}

@@ -1,16 +1,16 @@
-"""Measuring on this host: what is in the table, and that a step adds up."""
+"""Tests for timing the operations of real training steps."""
 
 import pytest
 
-from geartrain.analysis.calibration.op_timing import _entries, measure_table
+from geartrain.analysis.calibration.op_timing import _build_entries, measure_table
 from geartrain.common.errors import TaskError
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.compute import Measured, Work
-from geartrain.perf.compute.table import Table
+from geartrain.perf.compute.compute import MeasuredCompute, OpCost
+from geartrain.perf.compute.timing_table import TimingTable
 
 
-def test_a_measured_table(tmp_path):
+def test_measured_table_reports_progress_and_round_trips(tmp_path):
     told = []
     table = measure_table(Digits(), [8, 16], repeats=2, progress=told.append)
     assert told == ["measuring digits at 8 samples, 2 steps", "measuring digits at 16 samples, 2 steps"]
@@ -19,19 +19,19 @@ def test_a_measured_table(tmp_path):
     assert shapes == {(8, 1, 8, 8), (8, 16, 8, 8), (16, 1, 8, 8), (16, 16, 8, 8)}
     assert all(entry.seconds > 0 for entry in table.entries.values())
     table.save(tmp_path / "times.json")
-    assert Table.load(tmp_path / "times.json") == table
+    assert TimingTable.load(tmp_path / "times.json") == table
 
 
-def test_prices_of_a_step_add_up_to_the_step():
-    works = [Work(name, flop=1.0, nbytes=4.0, key=(name, (), ())) for name in ("a", "b")]
+def test_corrected_op_times_sum_to_step_time():
+    works = [OpCost(name, flop=1.0, nbytes=4.0, key=(name, (), ())) for name in ("a", "b")]
     times = [(works[0], 1.0), (works[1], 3.0), (works[0], 1.0), (works[1], 5.0)]  # two steps
-    entries = _entries(times, whole=7.0, repeats=2)
+    entries = _build_entries(times, step_time=7.0, repeats=2)
     assert [entry.seconds for entry in entries.values()] == [2.0, 5.0]
-    model = Measured(Table("here", "today", 1, "by hand", entries))
+    model = MeasuredCompute(TimingTable("here", "today", 1, "by hand", entries))
     device = Device(name="any", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0, source="chosen")
     assert sum(model.seconds(work, device) for work in works) == 7.0
 
 
-def test_nothing_to_measure():
+def test_empty_batch_sizes_raises():
     with pytest.raises(TaskError, match="at least one batch size"):
         measure_table(Digits(), [])

@@ -1,4 +1,4 @@
-"""Profiles from traces: one of an accelerator written by hand, and one of this host's CPU."""
+"""Tests for importing profiles from a handwritten GPU trace and a real CPU trace."""
 
 import json
 
@@ -28,9 +28,9 @@ def kernel(ts, dur, number):
 
 
 FLOATS = ([[256], [256]], ["float", "float"])
-"""Two tensors of 1 KiB; with what comes out 3 KiB."""
+"""Two 1 KiB inputs; 3 KiB including the output."""
 
-BY_HAND = [
+GPU_EVENTS = [
     op("aten::linear", 0, 60, [[8, 4], [4, 4]], ["float", "float"]),
     op("aten::t", 1, 2, [[4, 4]], ["float"]),
     op("aten::addmm", 10, 45, [[4], [8, 4], [4, 4]], ["float"] * 3),
@@ -52,12 +52,12 @@ def read(tmp_path, events):
     return profile_from_trace(path, device=DEVICE, name="traced")
 
 
-def test_an_accelerator_by_hand(tmp_path):
-    """addmm: 10 to 55 with a launch at 20 to 30 and an event inside before; add: 75 to 115, launches at 85 and 100.
+def test_gpu_trace_gives_expected_overheads_and_kernel_times(tmp_path):
+    """In microseconds, addmm spans 10-55 with a launch at 20-30; add spans 75-115, launching at 85 and 100.
 
-    Microseconds. Of addmm before is 20 - 10 less 2 for `expand`. A launch of 10 is 4 without the profiler's 2 + 4.
+    For addmm, `before` is 20 - 10, minus 2 for the nested `expand`. A launch of 10 is 4 without the profiler's 2 + 4.
     """
-    found = read(tmp_path, BY_HAND)
+    found = read(tmp_path, GPU_EVENTS)
     over = found.overheads
     assert found.queued
     assert over.launch == pytest.approx(4e-6)
@@ -74,13 +74,13 @@ def test_an_accelerator_by_hand(tmp_path):
     assert found.curves["product"].points[0][1] == pytest.approx(30e-6)
 
 
-def test_wide_outliers_are_left_out():
+def test_filtered_mean_drops_outliers():
     assert filtered_mean([1, 2, 3, 4, 1000]) == 2.5
     assert filtered_mean([-5, 5]) == 2.5 and filtered_mean([]) == 0.0
 
 
-def test_a_cpu(tmp_path):
-    """Of a CPU's trace operations are the kernels, and host and device add up."""
+def test_cpu_trace_treats_operations_as_kernels(tmp_path):
+    """On a CPU, host and device times add up instead of overlapping."""
     sizes = (16, 32, 64, 128, 256, 512)
     with profile(activities=[ProfilerActivity.CPU], record_shapes=True) as taken, torch.no_grad():
         for size in sizes:
@@ -104,7 +104,7 @@ def test_a_cpu(tmp_path):
         ('{"traceEvents": []}', "record_shapes=True"),
     ],
 )
-def test_other_files(tmp_path, text, message):
+def test_invalid_trace_file_raises(tmp_path, text, message):
     path = tmp_path / "trace.json"
     path.write_text(text)
     with pytest.raises(ConfigurationError, match=message):

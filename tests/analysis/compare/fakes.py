@@ -1,4 +1,4 @@
-"""An engine that runs nothing, and a strategy that does nothing, for what stands around them."""
+"""A fake engine and strategy for testing comparisons without training."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -8,22 +8,22 @@ from torch import nn
 
 from geartrain.analysis.compare.grid import Grid
 from geartrain.engines.base import Engine
-from geartrain.perf.cluster import ServicePlace, load_cluster
+from geartrain.perf.cluster import ServicePlacement, load_cluster
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.perf.step_cost import Cost, Traffic
-from geartrain.perf.trace.log import Blocked, StepMark
-from geartrain.perf.workload.spec import Layer, Parameter, Workload
+from geartrain.perf.trace.log import BlockedInterval, StepMark
+from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.training.core.strategy import Paper, Roles, Strategy
 from geartrain.training.core.worker import Task
 from tests.perf.trace.logs import op, rank, record
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fake(Strategy):
+class FakeTimedStrategy(Strategy):
     """Takes `time` seconds a step, of which `comm` are communication of `nbytes`."""
 
     name: ClassVar[str] = "fake"
-    paper: ClassVar[Paper] = Paper(title="T", authors="A", year=2000, where="nowhere")
+    paper: ClassVar[Paper] = Paper(title="T", authors="A", year=2000, venue="nowhere")
 
     time: float = 1.0
     comm: float = 0.25
@@ -34,17 +34,17 @@ class Fake(Strategy):
         return f"fake:time={self.time:g},nbytes={self.nbytes}"
 
     def roles(self, num_workers):
-        return Roles((ServicePlace("server"),) if self.server else ())
+        return Roles((ServicePlacement("server"),) if self.server else ())
 
     def bind(self, ctx, task):
         raise AssertionError("nothing runs here")
 
-    def cost(self, workload, place, batch, model=ROOFLINE):
-        return Cost(compute=self.time, sent=(Traffic(nbytes=self.nbytes, messages=2),) * place.num_ranks)
+    def cost(self, workload, placement, batch, compute_model=ROOFLINE):
+        return Cost(compute=self.time, sent=(Traffic(nbytes=self.nbytes, messages=2),) * placement.num_ranks)
 
 
-class NoTask(Task):
-    """Nothing to train."""
+class DummyTask(Task):
+    """A task that is never trained."""
 
     name = "nothing"
     source = "made up"
@@ -66,7 +66,7 @@ class NoTask(Task):
 
 
 class FakeEngine(Engine):
-    """Hands back logs made from the strategy's numbers; `trouble` may raise or change them first."""
+    """Returns logs built from the strategy's options. The `trouble` hook may raise or modify them."""
 
     name = "simulated"
     capabilities = frozenset({"virtual_time", "meta"})
@@ -76,11 +76,11 @@ class FakeEngine(Engine):
 
     def run(self, main, cluster, *, workers, services=(), seed=0, meta=False):
         self.calls.append((str(main.strategy), cluster.name, workers))
-        run = made_up_record(main, workers, services)
+        run = fake_record(main, workers, services)
         return self.trouble(main, workers, run) or run if self.trouble else run
 
 
-def made_up_record(main, workers, services):
+def fake_record(main, workers, services):
     s, peers = main.strategy, tuple(range(workers))
     logs = []
     for number in range(workers):
@@ -88,7 +88,7 @@ def made_up_record(main, workers, services):
         for step in range(main.steps):
             end = (step + 1) * s.time
             ops.append(op(("g", step), end - s.comm, end, nbytes=s.nbytes, peers=peers))
-            blocked.append(Blocked(end - s.comm, end, ("g", step), ""))
+            blocked.append(BlockedInterval(end - s.comm, end, ("g", step), ""))
             marks.append(StepMark(step, step * s.time, end, {"loss": 2.0 + number - step, "samples": 1}))
         log = rank(number, ops=ops, blocked=blocked, end=main.steps * s.time)
         log.steps.extend(marks)
@@ -98,35 +98,35 @@ def made_up_record(main, workers, services):
     return record(*logs, results=[result, *[{}] * (len(logs) - 1)])
 
 
-WEIGHT = Parameter("w", (10,), 0)
+WEIGHT = ParameterSpec("w", (10,), 0)
 WORKLOAD = Workload(name="tiny", source="made up", layers=(Layer(name="l", parameters=(WEIGHT,)),))
 
 
 def grid(*, engine=None, strategies=None, clusters=("ethernet-1g",), ranks=(2,), **values):
     engine = engine or FakeEngine()
     settings = {
-        "task": NoTask(),
+        "task": DummyTask(),
         "subject": "nothing",
         "workload": WORKLOAD,
         "meta": False,
-        "strategies": strategies or (Fake(), Fake(time=2.0, comm=1.25, nbytes=4000)),
+        "strategies": strategies or (FakeTimedStrategy(), FakeTimedStrategy(time=2.0, comm=1.25, nbytes=4000)),
         "clusters": tuple(load_cluster(name) if isinstance(name, str) else name for name in clusters),
         "ranks": ranks,
         "engine": lambda cluster: engine,
         "engine_name": "simulated",
         "steps": 4,
         "batch": 64,
-        "single": Fake(comm=0.0),
+        "single": FakeTimedStrategy(comm=0.0),
     }
     return Grid(**{**settings, **values})
 
 
-class Silent:
+class RecordingProgress:
     def __init__(self):
-        self.told = []
+        self.messages = []
 
     def start(self, what):
-        self.told.append(what)
+        self.messages.append(what)
 
     def done(self, what):
-        self.told.append("done")
+        self.messages.append("done")

@@ -1,17 +1,17 @@
-"""Ways of computing convolutions: operations and workspaces by hand, and what must hold of the best choice."""
+"""Tests for the FLOPs, workspaces and selection of convolution algorithms."""
 
 import dataclasses
 
 import pytest
 
-from geartrain.analysis.planner.convolutions import Convolution, conv_choices, convolutions
-from geartrain.analysis.planner.knapsack import choose
+from geartrain.analysis.planner.convolutions import ConvShape, conv_choices, iter_convolutions
+from geartrain.analysis.planner.knapsack import solve_knapsack
 from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.perf.workload.spec import Kernel, Layer, Workload
 
 DEVICE = Device(name="made up", memory=2**34, memory_bandwidth=1e30, flops={"fp32": 1e12}, source="made for tests")
-MIDDLE = Convolution(16, 64, 56, 56, 64, 3, 3, 56, 56)
+MIDDLE = ConvShape(16, 64, 56, 56, 64, 3, 3, 56, 56)
 
 # Channels in, filters, side of VGG-16's convolutions, all 3 x 3 with padding.
 VGG16 = [
@@ -25,15 +25,15 @@ def choices(one):
 
 
 def vgg16(samples):
-    return [Convolution(samples, c, side, side, k, 3, 3, side, side) for c, k, side in VGG16]
+    return [ConvShape(samples, c, side, side, k, 3, 3, side, side) for c, k, side in VGG16]
 
 
-def test_operations_and_workspaces_by_hand():
+def test_flops_and_workspaces_match_hand_calculation():
     found = choices(MIDDLE)
     outputs = 16 * 64 * 56 * 56
     assert found["gemm"].seconds == pytest.approx(2 * outputs * 64 * 9 / 1e12)
     assert found["gemm"].memory == 0
-    # 14 x 14 tiles of 4 x 4 in each picture: a quarter of the products.
+    # 14 x 14 tiles of 4 x 4 per image need a quarter of the multiplications.
     assert found["winograd"].seconds == pytest.approx(found["gemm"].seconds / 4)
     assert found["winograd"].memory == 36 * (3136 * (64 + 64) + 64 * 64) * 4
     spectra = 16 * 64 + 16 * 64 + 64 * 64
@@ -43,7 +43,7 @@ def test_operations_and_workspaces_by_hand():
     )
 
 
-def test_algorithms_that_do_not_fit_a_convolution_are_left_out():
+def test_inapplicable_algorithms_are_omitted():
     assert set(choices(dataclasses.replace(MIDDLE, filter_height=1, filter_width=1))) == {"gemm"}
     assert set(choices(dataclasses.replace(MIDDLE, out_height=28, out_width=28))) == {"gemm"}
     assert set(choices(dataclasses.replace(MIDDLE, filter_height=5, filter_width=5))) == {"gemm", "fft"}
@@ -55,20 +55,20 @@ def test_workspaces_of_early_layers_exceed_their_feature_maps():
     assert choices(early)["fft"].memory > feature_maps
 
 
-def test_from_large_workspaces_to_none_as_the_batch_grows():
-    """8 GiB of a device: what 1 sample leaves, 256 do not."""
+def test_larger_batches_use_fewer_workspaces():
+    """On an 8 GiB device, the workspaces that fit with 1 sample do not fit with 256."""
     names = []
     for samples in (1, 16, 64, 256):
         layers = [conv_choices(one, DEVICE, ROOFLINE) for one in vgg16(samples)]
         held = 4 * sum(samples * c * side * side for c, _, side in VGG16)
-        chosen = choose(layers, max(0, 2**33 - held))
+        chosen = solve_knapsack(layers, max(0, 2**33 - held))
         names.append([choice.name for choice in chosen.choices])
     workspaces = [sum(name != "gemm" for name in layer) for layer in names]
     assert workspaces == sorted(workspaces, reverse=True)
     assert workspaces[0] == 13 and workspaces[-1] < 7
 
 
-def test_of_a_workload_by_its_kernels():
+def test_convolutions_are_extracted_from_workload_kernels():
     kernel = Kernel(
         op="aten.convolution.default",
         shapes=(
@@ -86,4 +86,4 @@ def test_of_a_workload_by_its_kernels():
     )
     other = dataclasses.replace(kernel, op="aten.relu.default")
     workload = Workload(name="w", source="", layers=(Layer(name="a", forward_kernels=(kernel, grouped, other)),))
-    assert list(convolutions(workload, 16)) == [MIDDLE, MIDDLE]
+    assert list(iter_convolutions(workload, 16)) == [MIDDLE, MIDDLE]

@@ -1,4 +1,4 @@
-"""The lemmas against values worked out by hand, their inverses, and simulations of what they speak of."""
+"""Tests of the scaling lemmas against hand calculations, their inverses and simulations."""
 
 import math
 
@@ -7,12 +7,12 @@ import torch
 import torch.distributed as dist
 
 from geartrain.analysis.planner import lemmas
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.capture import accounting
 from geartrain.perf.cluster.load import parse_cluster
-from geartrain.perf.cluster.placement import ServicePlace
-from geartrain.perf.compute.compute import Roofline, Work
+from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.perf.compute.compute import OpCost, Roofline
 
 RATE = 1e9
 CLUSTER = parse_cluster("""
@@ -37,34 +37,34 @@ link = { bandwidth = "8 Gbit/s", latency = "0 s" }
     ("devices", "wanted", "overhead"),
     [(4, 0.8, 0.2 / 2.2), (8, 0.8, 0.2 / 5.4), (2, 0.9, 0.1 / 0.8), (64, 0.5, 0.5 / 31)],
 )
-def test_overhead_by_hand_and_back(devices, wanted, overhead):
-    assert lemmas.overhead_for(wanted, devices) == pytest.approx(overhead, rel=1e-12)
+def test_max_overhead_matches_hand_calculation_and_inverts(devices, wanted, overhead):
+    assert lemmas.max_overhead(wanted, devices) == pytest.approx(overhead, rel=1e-12)
     assert lemmas.efficiency(devices, overhead) == pytest.approx(wanted, rel=1e-12)
-    assert lemmas.devices_for(wanted, overhead, 1000) == devices
-    assert lemmas.devices_for(wanted, overhead * 1.01, 1000) < devices
-    assert lemmas.devices_for(wanted, overhead, devices - 1) == devices - 1
+    assert lemmas.max_efficient_devices(wanted, overhead, 1000) == devices
+    assert lemmas.max_efficient_devices(wanted, overhead * 1.01, 1000) < devices
+    assert lemmas.max_efficient_devices(wanted, overhead, devices - 1) == devices - 1
 
 
-def test_speedup_by_hand_and_at_the_ends():
+def test_speedup_matches_hand_calculation_and_limits():
     assert lemmas.speedup(4, 0.1) == pytest.approx(3.142857, rel=1e-6)
     assert lemmas.speedup(8, 0.1) == pytest.approx(4.888889, rel=1e-6)
     assert lemmas.speedup(10**9, 0.1) == pytest.approx(11.0, rel=1e-6)
     assert lemmas.efficiency(1, 0.7) == 1.0
     assert lemmas.efficiency(100, 0.0) == 1.0
-    assert lemmas.overhead_for(0.2, 5) == math.inf
-    assert lemmas.devices_for(0.9, 0.0, 64) == 64
-    assert lemmas.devices_for(1.0, 0.3, 64) == 1
+    assert lemmas.max_overhead(0.2, 5) == math.inf
+    assert lemmas.max_efficient_devices(0.9, 0.0, 64) == 64
+    assert lemmas.max_efficient_devices(1.0, 0.3, 64) == 1
 
 
 @pytest.mark.parametrize("devices", [1, 3, 8])
-def test_speedup_is_that_of_workers_with_a_serial_rest(devices):
-    """Each computes its share of a second; a rest of 0.1 s is not shared, since worker 0 does it for all."""
+def test_speedup_matches_simulation_with_serial_part(devices):
+    """The workers split one second of compute; worker 0 also runs a serial part of 0.1 s."""
 
     def main(ctx):
-        accounting.charge(Work("share", flop=1e9 / devices, nbytes=0.0))
+        accounting.charge(OpCost("share", flop=1e9 / devices, nbytes=0.0))
         dist.barrier()
         if ctx.rank == 0:
-            accounting.charge(Work("rest", flop=0.1e9, nbytes=0.0))
+            accounting.charge(OpCost("rest", flop=0.1e9, nbytes=0.0))
         dist.barrier()
         return ctx.clock.now()
 
@@ -75,18 +75,18 @@ def test_speedup_is_that_of_workers_with_a_serial_rest(devices):
 @pytest.mark.parametrize(
     ("size", "workers", "rate", "servers"), [(244e6, 4, 1.25e9, 2), (553e6, 8, 1.25e9, 8), (553e6, 8, 12.5e9, 1)]
 )
-def test_servers_by_hand(size, workers, rate, servers):
+def test_min_servers_matches_hand_calculation(size, workers, rate, servers):
     """AlexNet: 2 * 244 MB * 4 / 1.25 GB/s = 1.56; VGG-16: 7.08."""
-    assert lemmas.servers_for(size, workers, rate, 1.0) == servers
+    assert lemmas.min_servers(size, workers, rate, 1.0) == servers
 
 
-def test_servers_at_the_edges():
-    assert lemmas.servers_for(RATE, 1, RATE, 1.0) == 2
-    assert lemmas.servers_for(RATE, 1, RATE, 1.0, duplex=True) == 1
-    assert lemmas.servers_for(0, 8, RATE, 1.0) == 1
-    assert lemmas.servers_for(RATE, 8, RATE, 0.0) is None
-    assert lemmas.servers_for(RATE, 4, RATE, 1.0, largest_share=0.125) == 8
-    assert lemmas.servers_for(RATE, 4, RATE, 1.0, largest_share=0.126) is None
+def test_min_servers_edge_cases():
+    assert lemmas.min_servers(RATE, 1, RATE, 1.0) == 2
+    assert lemmas.min_servers(RATE, 1, RATE, 1.0, duplex=True) == 1
+    assert lemmas.min_servers(0, 8, RATE, 1.0) == 1
+    assert lemmas.min_servers(RATE, 8, RATE, 0.0) is None
+    assert lemmas.min_servers(RATE, 4, RATE, 1.0, largest_share=0.125) == 8
+    assert lemmas.min_servers(RATE, 4, RATE, 1.0, largest_share=0.126) is None
     assert lemmas.round_time(RATE, 4, 8, RATE, 0.5, largest_share=0.5) == 4.0
     assert lemmas.round_time(RATE, 4, 100, RATE, 0.5, worker_rate=RATE) == 2.0
 
@@ -106,26 +106,26 @@ def exchange(ctx, servers, numel, rounds):
 
 
 def simulated_round(servers, seconds, workers=4, numel=12_000_000, rounds=4):
-    """Mean time of rounds in which workers compute while the exchange of the round before is under way."""
+    """Return the mean round time when compute overlaps the previous round's exchange."""
 
     def main(ctx):
         lane = ctx.spawn(lambda: exchange(ctx, servers, numel, rounds), "exchange")
         if ctx.role == "worker":
             for _ in range(rounds):
-                accounting.charge(Work("round", flop=seconds * 1e9, nbytes=0.0))
+                accounting.charge(OpCost("round", flop=seconds * 1e9, nbytes=0.0))
         lane.join()
         return ctx.clock.now()
 
-    services = [ServicePlace("server")] * servers
+    services = [ServicePlacement("server")] * servers
     record = SimulatedEngine(Roofline()).run(main, CLUSTER, workers=workers, services=services, meta=True)
     return max(record.results) / rounds
 
 
 @pytest.mark.parametrize("seconds", [0.1, 0.128, 0.2, 0.5])
-def test_a_round_is_computing_alone_exactly_from_the_lemmas_servers_on(seconds):
+def test_round_becomes_compute_bound_at_min_servers(seconds):
     """48 MB of parameters, 4 workers, 1 GB/s: 0.384 s of exchange with one server."""
     size, workers = 48e6, 4
-    bound = lemmas.servers_for(size, workers, RATE, seconds)
+    bound = lemmas.min_servers(size, workers, RATE, seconds)
     assert bound == math.ceil(0.384 / seconds - 1e-9)
     assert simulated_round(bound, seconds) == pytest.approx(seconds, rel=2e-3)
     if bound > 1:

@@ -1,20 +1,20 @@
-"""The closed form of a step against the same step simulated on shapes, where nothing contends."""
+"""Tests that analytical predictions match simulation on meta tensors when there is no contention."""
 
 import pytest
 
-from geartrain.analysis.predict.closed import predict
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.simulated import simulate
-from geartrain.perf.cluster import Cluster, Device, NodeGroup, Star, Wire
-from geartrain.perf.workload.spec import Layer, Parameter, Workload
-from geartrain.strategies import TABLE, parse
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 
-NEEDS = {name: entry.kind.needs for name, entry in TABLE.items()}
-ON_SHAPES = [name for name, needs in NEEDS.items() if not (needs.data_dependent or needs.ordered_model)]
-BARS = {"pbox": 0.2}
-"""A known miss, told on its page: chunks of `pbox` share wires, and the closed form lets them take turns."""
+REQUIREMENTS = {name: entry.kind.requirements for name, entry in STRATEGY_REGISTRY.items()}
+META_STRATEGIES = [name for name, needs in REQUIREMENTS.items() if not (needs.data_dependent or needs.sequential_model)]
+TOLERANCES = {"pbox": 0.2}
+"""A documented mismatch: `pbox` chunks share links, but the analytical model serializes them."""
 
-# Three dense layers of one size and one narrow one, on devices and wires that take about as long as each other.
+# Three large dense layers and a narrow one; compute and communication take about the same time.
 SHAPES = ((640, 640), (1280, 640), (2560, 1280), (10, 2560))
 DEVICE = Device(
     name="d", flops={"fp32": 1e12}, memory=2**34, memory_bandwidth=5e11, launch_overhead=2e-6, source="chosen"
@@ -23,15 +23,15 @@ CLUSTER = Cluster(
     name="c",
     source="chosen",
     nodes=(NodeGroup(count="any", device=DEVICE),),
-    topology=Star(link=Wire(bandwidth=2e9, latency=5e-6)),
+    topology=Star(link=LinkSpec(bandwidth=2e9, latency=5e-6)),
 )
 
 
 def dense(index, out, inside):
     numel = out * inside + out
     parameters = (
-        Parameter(f"l{index}.weight", (out, inside), 2 * index),
-        Parameter(f"l{index}.bias", (out,), 2 * index + 1),
+        ParameterSpec(f"l{index}.weight", (out, inside), 2 * index),
+        ParameterSpec(f"l{index}.bias", (out,), 2 * index + 1),
     )
     return Layer(
         name=f"l{index}",
@@ -51,31 +51,31 @@ WORKLOAD = Workload(
 )
 
 
-def asked(name):
+def make_spec(name):
     ranks = 1 if name == "single" else 4
-    return Question(workload=WORKLOAD, cluster=CLUSTER, strategy=parse(name), ranks=ranks, batch=32 * ranks)
+    return RunSpec(workload=WORKLOAD, cluster=CLUSTER, strategy=parse(name), ranks=ranks, batch=32 * ranks)
 
 
-@pytest.mark.parametrize("name", ON_SHAPES)
-def test_closed_form_is_the_simulated_step(name):
-    closed, simulated = predict(asked(name)), simulate(asked(name))
-    assert simulated.how == "simulated"
-    assert simulated.step_time == pytest.approx(closed.step_time, rel=BARS.get(name, 0.02))
+@pytest.mark.parametrize("name", META_STRATEGIES)
+def test_analytical_step_time_matches_simulation(name):
+    closed, simulated = predict(make_spec(name)), simulate(make_spec(name))
+    assert simulated.estimator == "simulated"
+    assert simulated.step_time == pytest.approx(closed.step_time, rel=TOLERANCES.get(name, 0.02))
     parts = ("compute", "exposed_communication", "wait", "bubble", "codec")
     assert sum(getattr(simulated, part) for part in parts) == pytest.approx(simulated.step_time)
 
 
-def test_most_methods_run_on_shapes():
-    assert len(ON_SHAPES) >= 20  # or the test above tests nothing
+def test_most_strategies_run_on_meta_tensors():
+    assert len(META_STRATEGIES) >= 20  # or the test above tests nothing
 
 
-def test_bytes_are_those_of_the_closed_form():
+def test_analytical_traffic_matches_simulation():
     for name in ("synchronous", "parameter_server:servers=2", "local_sgd:period=4", "dear"):
-        closed, simulated = predict(asked(name)), simulate(asked(name))
+        closed, simulated = predict(make_spec(name)), simulate(make_spec(name))
         assert simulated.bytes_per_rank == pytest.approx(closed.bytes_per_rank)
-        assert simulated.busiest == pytest.approx(closed.busiest)
+        assert simulated.max_bytes_sent == pytest.approx(closed.max_bytes_sent)
 
 
-def test_steps_that_count_are_whole_cycles():
-    """Three steps of a method that averages every fourth would have no average among them."""
-    assert simulate(asked("local_sgd:period=4"), steps=3).exposed_communication > 0
+def test_simulation_covers_full_cycles():
+    """With a period of four, three steps would not include an averaging step."""
+    assert simulate(make_spec("local_sgd:period=4"), steps=3).exposed_communication > 0

@@ -2,10 +2,10 @@
 
 import json
 
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.files import RunFolder
-from geartrain.perf.trace.log import Blocked, Op, RankLog, RunRecord, Span, StepMark
-from geartrain.perf.trace.means import busiest, mean_step
-from geartrain.perf.trace.split import split
+from geartrain.perf.trace.log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepMark
+from geartrain.perf.trace.means import busiest_rank_bytes, mean_step
 
 COMPUTE, TRANSFER = 0.004, 0.002
 
@@ -18,10 +18,10 @@ def make_rank_log(rank, num_ranks, steps, *, delay=0.0, role="worker", backgroun
         posted = begin + COMPUTE + (delay if rank == num_ranks - 1 else 0.0)
         end = begin + length
         key = ("workers", step)
-        log.ops.append(Op(key, "all_reduce", 1000 * (rank + 1), 2, posted, "", tuple(range(num_ranks)), 4000, end))
-        log.blocked.append(Blocked(posted, end, key, ""))
+        log.ops.append(CommOp(key, "all_reduce", 1000 * (rank + 1), 2, posted, "", tuple(range(num_ranks)), 4000, end))
+        log.blocked.append(BlockedInterval(posted, end, key, ""))
         if background:
-            log.blocked.append(Blocked(begin, begin + COMPUTE, None, "averaging", "queue"))
+            log.blocked.append(BlockedInterval(begin, begin + COMPUTE, None, "averaging", "queue"))
             log.spans.append(Span(begin, begin + COMPUTE / 2, "mix <b>models</b>", "averaging"))
         log.steps.append(StepMark(step, begin, end, {"loss": 2.0 / (step + 1), "samples": 8}))
     log.end = steps * length
@@ -42,7 +42,7 @@ def make_record(num_ranks, steps=4, *, delay=0.001, background=False, scale=1.0,
 
 def write_run(folder, record, *, strategy="synchronous", cluster="ethernet-1g", analytical_step_time=None, **summary):
     """Write a run folder in the format of `geartrain compare`."""
-    parts = split(record)
+    parts = break_down_run(record)
     mean = mean_step(parts)
     workers = sum(log.role == "worker" for log in record.logs)
     config = {"strategy": strategy, "subject": "digits", "cluster": {"name": cluster}, "batch": 8 * workers, "seed": 0}
@@ -57,7 +57,7 @@ def write_run(folder, record, *, strategy="synchronous", cluster="ethernet-1g", 
         "exposed_communication": mean.exposed_communication,
         "wait": mean.wait,
         "bytes_sent_per_rank": mean.bytes_sent,
-        "busiest_rank_sends": busiest(record, parts),
+        "busiest_rank_sends": busiest_rank_bytes(record, parts),
         "messages_per_rank": mean.messages,
         "final_loss": 0.5,
         "metric": 0.25,

@@ -10,7 +10,7 @@ from geartrain.analysis.report.page import report_html, write_report
 from geartrain.analysis.report.run_loader import read_runs
 from geartrain.cli import main
 from geartrain.common.errors import TaskError
-from geartrain.perf.trace.files import CHECKSUM, sealed
+from geartrain.perf.trace.files import CHECKSUM_KEY, checksummed_json
 from tests.analysis.report.html_helpers import ParsedHtml
 from tests.analysis.report.run_folders import make_record, write_grid, write_run
 
@@ -60,8 +60,8 @@ def test_every_string_in_a_run_folder_is_escaped(tmp_path):
     run["link_bytes"] = {name + HOSTILE_TEXT: nbytes for name, nbytes in run["link_bytes"].items()}
     run["versions"] = {name + HOSTILE_TEXT: version for name, version in run["versions"].items()}
     run["config"][HOSTILE_TEXT] = {HOSTILE_TEXT: HOSTILE_TEXT}
-    del run[CHECKSUM]
-    (folder / "run.json").write_bytes(sealed(inject_markup(run)))  # an attacker can write a valid checksum
+    del run[CHECKSUM_KEY]
+    (folder / "run.json").write_bytes(checksummed_json(inject_markup(run)))  # an attacker can write a valid checksum
     steps = [json.dumps(inject_markup(json.loads(line))) for line in (folder / "steps.jsonl").read_text().splitlines()]
     (folder / "steps.jsonl").write_text("\n".join(steps))
     trace = json.loads(gzip.decompress((folder / "trace.json.gz").read_bytes()))

@@ -5,14 +5,14 @@ import json
 from geartrain.analysis.report.page import report_html
 from geartrain.analysis.report.run_figures import MAX_HISTOGRAM_BINS, staleness_figure
 from geartrain.analysis.report.run_loader import read_run
-from geartrain.perf.trace.files import RUN, STEPS
+from geartrain.perf.trace.files import RUN_FILE, STEPS_FILE
 from tests.analysis.report.html_helpers import figure_html
 
 
 def run_with_steps(path, rows):
     path.mkdir(exist_ok=True)
-    (path / RUN).write_text(json.dumps({"summary": {"strategy": "async_sgd", "ranks": 2}}))
-    (path / STEPS).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (path / RUN_FILE).write_text(json.dumps({"summary": {"strategy": "async_sgd", "ranks": 2}}))
+    (path / STEPS_FILE).write_text("".join(json.dumps(row) + "\n" for row in rows))
     return read_run(path)
 
 

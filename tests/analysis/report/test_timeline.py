@@ -2,15 +2,15 @@ import pytest
 
 from geartrain.analysis.report.timeline import TimelineInterval, build_timeline, select_ranks, timeline_view
 from geartrain.analysis.report.views import FigureView
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.chrome import chrome_trace
-from geartrain.perf.trace.split import split
 from geartrain.perf.trace.summary import summarise
 from tests.analysis.report.html_helpers import figure_html
 from tests.analysis.report.run_folders import make_record
 
 
 def make_timeline(record, max_intervals=10_000):
-    parts = split(record)
+    parts = break_down_run(record)
     return build_timeline(chrome_trace(record, parts), summarise(record, parts)["ranks"], max_intervals)
 
 

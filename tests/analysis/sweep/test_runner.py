@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from geartrain.analysis.predict.change import value_of
-from geartrain.analysis.predict.closed import predict
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.cluster_edits import get_cluster_value
 from geartrain.analysis.sweep.axis import parse_vary
 from geartrain.analysis.sweep.grid import ONE_NODE
 from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.analysis.sweep.summary import summarize_sweep
-from geartrain.common.units import format_rate
-from geartrain.perf.compute.compute import Constant
-from tests.analysis.predict.small import FLOPS, MEBI, cluster, question, workload
+from geartrain.common.units import format_bandwidth
+from geartrain.perf.compute.compute import ConstantCompute
+from tests.analysis.predict.toy_setup import FLOPS, MEBI, cluster, make_spec, workload
 
 SIZE = 16 * MEBI
 COMPUTE = 8 * 4 * 3e9 / FLOPS
@@ -21,7 +21,7 @@ PLAIN = "synchronous:overlap=false,bucket_size=none"
 
 def sweep_small_model(*vary, strategies=(PLAIN,), weak_scaling=True, **more):
     return run_sweep(
-        [question(name, **more) for name in strategies], [parse_vary(text) for text in vary], weak_scaling=weak_scaling
+        [make_spec(name, **more) for name in strategies], [parse_vary(text) for text in vary], weak_scaling=weak_scaling
     )
 
 
@@ -62,7 +62,7 @@ def test_crossover_between_two_strategies():
     assert crossover.value == pytest.approx(0.75 * SIZE / (local - plain), rel=1e-3)
     sentences = [line for line in summarize_sweep(grid) if line.startswith("fastest")]
     assert sentences == [
-        f"fastest: {names[0]} up to links.bandwidth {format_rate(crossover.value)}, {grid.strategies[1]} beyond."
+        f"fastest: {names[0]} up to links.bandwidth {format_bandwidth(crossover.value)}, {grid.strategies[1]} beyond."
     ]
 
 
@@ -99,7 +99,7 @@ def test_fastest_strategy_wins_if_none_fits():
     [
         ("links.bandwidth=1Gbit/s,2Gbit/s", ("single",), {"ranks": 1}, "all ranks are on one node"),
         ("links.bandwidth=1Tbit/s,2Tbit/s", ("pipe_sgd",), {}, "all communication is hidden behind compute"),
-        ("device.memory_bandwidth=1TB/s,2TB/s", (PLAIN,), {"model": Constant(1e-3)}, "not from the device"),
+        ("device.memory_bandwidth=1TB/s,2TB/s", (PLAIN,), {"model": ConstantCompute(1e-3)}, "not from the device"),
         ("strategy.period=2,4", ("local_sgd", PLAIN), {}, "it has no such option"),
         ("device.memory=1GiB,2GiB", (PLAIN,), {}, "it only decides whether a run fits"),
     ],
@@ -118,9 +118,9 @@ def test_change_in_the_wrong_direction_warns():
     """A step time that grows with the bandwidth produces a warning that names the phase."""
 
     def faulty_predict(spec):
-        item, more = predict(spec), value_of(spec.cluster, "links.bandwidth") / 1e7
+        item, more = predict(spec), get_cluster_value(spec.cluster, "links.bandwidth") / 1e7
         return replace(item, step_time=item.step_time + more, wait=more)
 
-    grid = run_sweep([question(PLAIN)], [parse_vary("links.bandwidth=1Gbit/s,2Gbit/s")], predict_fn=faulty_predict)
+    grid = run_sweep([make_spec(PLAIN)], [parse_vary("links.bandwidth=1Gbit/s,2Gbit/s")], predict_fn=faulty_predict)
     (line,) = [line for line in grid.warnings if "which is unexpected" in line]
     assert "links.bandwidth from 1 Gbit/s to 2 Gbit/s" in line and "its wait grows" in line

@@ -1,7 +1,7 @@
-"""Hand-made cells: what came of a case without running it."""
+"""Builders of validation cases and outcomes that need no actual run."""
 
-from geartrain.analysis.validation.cells import Outcome, Step
-from geartrain.analysis.validation.grid import Case
+from geartrain.analysis.validation.case_runner import CaseOutcome, PhaseMeans
+from geartrain.analysis.validation.grid import ValidationCase
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
 
@@ -10,11 +10,11 @@ CLUSTER = load_cluster("ethernet-1g")
 
 def case(strategy="synchronous", **changes):
     values = {"grid": "g", "engine": "emulated", "judged": True, "task": "digits", "cluster": CLUSTER, "workers": 2}
-    return Case(**{**values, "strategy": parse(strategy), "batch": 8, "steps": 3, "seed": 0, **changes})
+    return ValidationCase(**{**values, "strategy": parse(strategy), "batch": 8, "steps": 3, "seed": 0, **changes})
 
 
 def step(seconds, compute=0.5, exposed=0.25, wait=0.25):
-    return Step(
+    return PhaseMeans(
         step_time=seconds,
         compute=compute,
         exposed_communication=exposed,
@@ -26,6 +26,6 @@ def step(seconds, compute=0.5, exposed=0.25, wait=0.25):
 
 
 def outcome(simulated=1.0, measured=1.0, *, on=None, **changes):
-    """A trustworthy cell: bytes take 10 times a small collective on a host that is half busy."""
+    """Build a trustworthy outcome: the bandwidth term is 10 small collectives and the host is half busy."""
     values = {"bandwidth_term": 0.1, "small_collective": 0.01, "host_busy": 0.5, **changes}
-    return Outcome(case=on or case(), simulated=step(simulated), measured=step(measured), **values)
+    return CaseOutcome(case=on or case(), simulated=step(simulated), measured=step(measured), **values)

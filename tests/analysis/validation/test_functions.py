@@ -1,10 +1,10 @@
-"""Figures name functions of a list, in which all of the project's own are."""
+"""Tests of the allow-list of prediction functions."""
 
 from pathlib import Path
 
 import pytest
 
-from geartrain.analysis.validation.functions import FUNCTIONS, function_named
+from geartrain.analysis.validation.functions import ALLOWED_FUNCTIONS, resolve_function
 from geartrain.analysis.validation.published import MISSED, UNPREDICTED, check_published, load_figures
 from tests.analysis.validation.test_published import HEAD
 
@@ -12,19 +12,19 @@ FOLDER = Path(__file__).parents[3] / "geartrain" / "analysis" / "studies"
 FILES = [path for path in sorted(FOLDER.glob("*.toml")) if "[[figure]]" in path.read_text()]
 
 
-def test_all_that_are_used_and_no_others_are_harmful():
+def test_allow_list_covers_bundled_studies():
     used = {figure.predict for path in FILES for figure in load_figures(path).figure}
-    listed = {f"{module}:{name}" for module, names in FUNCTIONS.items() for name in names}
+    listed = {f"{module}:{name}" for module, names in ALLOWED_FUNCTIONS.items() for name in names}
     assert len(FILES) > 10 and used <= listed
     for text in listed:
-        assert function_named(text).__module__ == text.partition(":")[0]
+        assert resolve_function(text).__module__ == text.partition(":")[0]
 
 
 @pytest.mark.parametrize(
     ("predict", "given"),
     [
         ("os:mkdir", '{ path = "FOLDER" }'),
-        ("geartrain.analysis.validation.cells:os", "{}"),
+        ("geartrain.analysis.validation.case_runner:os", "{}"),
         (
             "geartrain.analysis.validation.quantities:step_time",
             '{ strategy = "FOLDER.py:Mine", cluster = "local", workload = "resnet50", ranks = 2, batch = 2 }',
@@ -35,7 +35,7 @@ def test_all_that_are_used_and_no_others_are_harmful():
         ),
     ],
 )
-def test_a_file_from_elsewhere_runs_nothing(tmp_path, predict, given):
+def test_untrusted_file_cannot_run_code(tmp_path, predict, given):
     made = tmp_path / "made"
     made.with_suffix(".py").write_text(f"import os\nos.mkdir({str(made)!r})\n")
     text = 'name = "a"\nsetup = "a"\npublished = 7\nlocation = "a"\norigin = "read"\nkind = "at_least"\n'

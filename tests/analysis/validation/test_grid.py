@@ -1,8 +1,8 @@
-"""The file of grids: what it holds, and what it may not."""
+"""Tests for parsing and expanding validation grid files."""
 
 import pytest
 
-from geartrain.analysis.validation.grid import FOLDER, GRID_FILE, cases, load_grids
+from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, list_cases, load_grids
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.models.tasks import get_task
 
@@ -45,8 +45,8 @@ def file(tmp_path):
     return write
 
 
-def test_a_grid_is_the_product_of_what_it_names(file):
-    found = cases(load_grids(file(TEXT)), "emulated", quick=False)
+def test_grid_expands_to_cartesian_product(file):
+    found = list_cases(load_grids(file(TEXT)), "emulated", quick=False)
     assert len(found) == 8 == len({case.name for case in found})
     first = found[0]
     assert (first.batch, first.steps, first.seed, first.compute) == (8, 3, 0, "roofline")
@@ -58,9 +58,9 @@ def test_a_grid_is_the_product_of_what_it_names(file):
 
 
 def test_a_real_grid_runs_on_this_machine(file):
-    (only,) = cases(load_grids(file(TEXT)), "real", quick=True)
+    (only,) = list_cases(load_grids(file(TEXT)), "real", quick=True)
     assert (only.cluster.name, only.batch, only.compute) == ("local", 14, "measured")
-    assert cases(load_grids(file(TEXT)), "real", quick=False) == []
+    assert list_cases(load_grids(file(TEXT)), "real", quick=False) == []
 
 
 @pytest.mark.parametrize(
@@ -82,22 +82,22 @@ def test_a_real_grid_runs_on_this_machine(file):
         ('"parameter_server:servers=2"', '"synchronous"', "twice"),
     ],
 )
-def test_what_cannot_be_is_refused_with_its_place(file, old, new, says):
+def test_invalid_grid_raises_with_location(file, old, new, says):
     with pytest.raises(GeartrainError, match=says):
         loaded = load_grids(file(TEXT.replace(old, new, 1)))
-        cases(loaded, "emulated", quick=False)
-        cases(loaded, "real", quick=True)
+        list_cases(loaded, "emulated", quick=False)
+        list_cases(loaded, "real", quick=True)
 
 
-def test_a_folder_without_grids_is_told(tmp_path):
+def test_missing_grid_file_raises(tmp_path):
     with pytest.raises(ConfigurationError, match="cannot read file of grids"):
         load_grids(tmp_path / GRID_FILE)
 
 
-def test_the_projects_grid_is_the_one_that_was_fixed():
-    """Both kinds of unequal clusters, all strategies and sizes, and gradients of at least 3 MB."""
-    loaded = load_grids(FOLDER / GRID_FILE)
-    emulated = cases(loaded, "emulated", quick=False)
+def test_bundled_grid_keeps_its_coverage_and_thresholds():
+    """The grid covers both heterogeneous clusters, all strategies and sizes, and gradients of 3 MB or more."""
+    loaded = load_grids(STUDIES_DIR / GRID_FILE)
+    emulated = list_cases(loaded, "emulated", quick=False)
     alike = [case for case in emulated if case.grid == "alike"]
     assert {case.workers for case in alike} == {4, 8}
     rates = {case.cluster.topology.link.bandwidth for case in alike}
@@ -122,4 +122,4 @@ def test_the_projects_grid_is_the_one_that_was_fixed():
     bars = loaded.thresholds
     assert (bars.trustworthy, bars.median, bars.worst) == (0.5, 0.05, 0.12)
     assert (loaded.trust.factor, loaded.trust.host_busy) == (5.0, 0.8)
-    assert cases(loaded, "emulated", quick=True)
+    assert list_cases(loaded, "emulated", quick=True)

@@ -1,18 +1,24 @@
-"""Rings of links between devices, on graphs whose rings one can count, and what must hold of the five machines."""
+"""Tests of ring counting on small graphs and of the five GPU server models."""
 
 from itertools import combinations
 
 import pytest
 
 from geartrain.analysis.studies import interconnects
-from geartrain.analysis.studies.interconnects import MACHINES, Machine, bus_bandwidth, efficiency, processes_gain
-from geartrain.common.errors import ConfigurationError, UnknownName
+from geartrain.analysis.studies.interconnects import (
+    MACHINES,
+    GPUServer,
+    bus_bandwidth,
+    efficiency,
+    multiprocess_speedup,
+)
+from geartrain.common.errors import ConfigurationError, UnknownNameError
 
 
 @pytest.fixture
 def made(monkeypatch):
     def make(**given):
-        monkeypatch.setattr(interconnects, "MACHINES", {"made": Machine(**given)})
+        monkeypatch.setattr(interconnects, "MACHINES", {"made": GPUServer(**given)})
 
     return make
 
@@ -23,17 +29,17 @@ def made(monkeypatch):
         (3, {(0, 1): 1, (1, 2): 1, (0, 2): 1}, 1),  # a triangle
         (3, {(0, 1): 2, (1, 2): 2, (0, 2): 1}, 1),  # its third side has one link
         (4, dict.fromkeys(combinations(range(4), 2), 1), 1),  # three links each: one ring takes two of them
-        (5, dict.fromkeys(combinations(range(5), 2), 1), 2),  # the complete graph of five falls into two rings
-        (4, {(0, 1): 3, (2, 3): 3}, 0),  # no way across
+        (5, dict.fromkeys(combinations(range(5), 2), 1), 2),  # the complete graph K5 decomposes into two rings
+        (4, {(0, 1): 3, (2, 3): 3}, 0),  # disconnected
     ],
 )
-def test_rings(made, devices, links, rings):
+def test_bus_bandwidth_follows_disjoint_ring_count(made, devices, links, rings):
     made(devices=devices, links=links, host=1e9)
     expected = 2 * rings * 25e9 if rings else 1e9
     assert bus_bandwidth(machine_name="made", ranks=devices) == expected
 
 
-def test_links_of_a_cube_mesh():
+def test_cube_mesh_has_six_links_per_device():
     links = MACHINES["p3"].links
     assert sum(links.values()) == 24
     assert all(sum(n for pair, n in links.items() if device in pair) == 6 for device in range(8))
@@ -49,7 +55,7 @@ def test_bandwidth_grows_on_a_mesh_and_is_the_same_everywhere_on_a_switch():
     assert bus_bandwidth(machine_name="p3", ranks=16) == 25e9 / 8
 
 
-def test_machines_rank_by_their_links_where_little_is_computed():
+def test_communication_bound_efficiency_follows_interconnect():
     given = {"workload": "alexnet", "samples": 64}
     switch, mesh, sockets, host = (
         efficiency(machine_name=name, ranks=n, **given)
@@ -63,15 +69,15 @@ def test_larger_batches_scale_better():
     assert rates == sorted(rates) and rates[0] < rates[2]
 
 
-def test_one_process_for_all_moves_everything_through_one_device():
+def test_single_process_routes_all_traffic_through_device_zero():
     given = {"machine_name": "dgx-2", "workload": "resnet18", "samples": 8}
-    step = [interconnects.one_process_step(ranks=n, **given) for n in (2, 3)]
+    step = [interconnects.single_process_step_time(ranks=n, **given) for n in (2, 3)]
     assert step[1] - step[0] == pytest.approx(8 * 3 * 224 * 224 * 4 / (0.85 * 150e9), rel=1e-6)
-    assert processes_gain(ranks=8, **given) > 1
+    assert multiprocess_speedup(ranks=8, **given) > 1
 
 
-def test_what_cannot_be():
-    with pytest.raises(UnknownName, match="dgx-1"):
+def test_invalid_machine_or_ranks_raise():
+    with pytest.raises(UnknownNameError, match="dgx-1"):
         bus_bandwidth(machine_name="dgx-1", ranks=8)
     with pytest.raises(ConfigurationError, match="12 devices"):
         bus_bandwidth(machine_name="p3", ranks=12)

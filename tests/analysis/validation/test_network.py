@@ -1,29 +1,35 @@
-"""The check of the network: it passes on the network there is, and sees one that is not fair, too slow or overfull."""
+"""The network check accepts the real model and detects unfair, slow or over-capacity rates."""
 
 import pytest
 
 import geartrain.engines.simulated.core.network as network_module
-from geartrain.analysis.validation.network import BAR, Certificate, Transfer, check_network, drive
+from geartrain.analysis.validation.network import (
+    MAX_ERROR,
+    FairnessChecker,
+    ScheduledFlow,
+    check_network,
+    simulate_flows,
+)
 from geartrain.engines.simulated.core.fairness import fair_rates
 
 
-def test_the_network_passes_and_the_same_loads_give_the_same_section():
+def test_network_check_passes_deterministically():
     section = check_network(quick=True)
     assert section.missed == 0 and section.notes == []
-    assert all(row[4] <= BAR and row[-1] for row in section.rows)
+    assert all(row[4] <= MAX_ERROR and row[-1] for row in section.rows)
     assert len(section.rows) == 13 and min(row[3] for row in section.rows) > 10
     assert check_network(quick=True).as_json() == section.as_json()
 
 
-def overfull(group, capacities):
+def too_fast_rates(group, capacities):
     return [1.001 * rate for rate in fair_rates(group, capacities)]
 
 
-def timid(group, capacities):
+def too_slow_rates(group, capacities):
     return [0.999 * rate for rate in fair_rates(group, capacities)]
 
 
-def narrowest_share(group, capacities):
+def equal_split_rates(group, capacities):
     """Each link is shared equally among its flows, whether or not they can use their share."""
     counts = {}
     for flow in group:
@@ -35,8 +41,8 @@ def narrowest_share(group, capacities):
     ]
 
 
-@pytest.mark.parametrize("wrong", [overfull, timid, narrowest_share])
-def test_wrong_rates_are_seen(wrong, monkeypatch):
+@pytest.mark.parametrize("wrong", [too_fast_rates, too_slow_rates, equal_split_rates])
+def test_wrong_rates_are_detected(wrong, monkeypatch):
     monkeypatch.setattr(network_module, "fair_rates", wrong)
     section = check_network(quick=True)
     assert section.missed > 0
@@ -46,13 +52,13 @@ def test_wrong_rates_are_seen(wrong, monkeypatch):
     assert any(row[4] > 1e-4 for row in section.rows)
 
 
-def test_the_certificate_knows_fair_rates_from_unfair_ones():
+def test_checker_distinguishes_fair_from_unfair_rates():
     # Links of 10 and 30; flow 0 on both, 1 on the first, 2 on the second: fair are 5, 5 and 25.
-    transfers = [Transfer(0.0, {0: 1.0, 1: 1.0}), Transfer(0.0, {0: 1.0}), Transfer(0.0, {1: 1.0})]
+    transfers = [ScheduledFlow(0.0, {0: 1.0, 1: 1.0}), ScheduledFlow(0.0, {0: 1.0}), ScheduledFlow(0.0, {1: 1.0})]
 
     def error(*rates):
-        certificate = Certificate([10.0, 30.0])
-        certificate.look(dict(enumerate(rates)), transfers)
+        certificate = FairnessChecker([10.0, 30.0])
+        certificate.check_rates(dict(enumerate(rates)), transfers)
         return certificate.error
 
     assert error(5.0, 5.0, 25.0) == 0.0
@@ -61,12 +67,12 @@ def test_the_certificate_knows_fair_rates_from_unfair_ones():
     assert error(5.0, 6.0, 25.0) == pytest.approx(0.2)  # the first link is overfull, and flow 0 is the slower one there
 
 
-def test_bytes_that_are_missing_at_the_end_are_seen():
-    certificate = Certificate([10.0])
-    certificate.ended(100.0, 99.0, 0.5)
+def test_missing_bytes_are_detected():
+    certificate = FairnessChecker([10.0])
+    certificate.check_bytes(100.0, 99.0, 0.5)
     assert certificate.error == pytest.approx(0.005)
 
 
-def test_drive_gives_the_ends():
-    transfers = [Transfer(0.5, {0: 100.0}), Transfer(0.0, {0: 100.0})]
-    assert drive([100.0], transfers) == [2.0, 1.5]
+def test_simulate_flows_returns_end_times():
+    transfers = [ScheduledFlow(0.5, {0: 100.0}), ScheduledFlow(0.0, {0: 100.0})]
+    assert simulate_flows([100.0], transfers) == [2.0, 1.5]

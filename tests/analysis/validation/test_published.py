@@ -1,13 +1,13 @@
-"""Files of published figures: what is in them, what is refused, and how a figure becomes a row."""
+"""Tests for loading published figures and turning them into report rows."""
 
 import importlib
 from pathlib import Path
 
 import pytest
 
-from geartrain.analysis.validation.published import HOLDS, KNOWN, MISSED, NOTE, check_published, load_figures
-from geartrain.common.errors import ConfigurationError, UnknownName
-from geartrain.common.usercode.trust import trusting
+from geartrain.analysis.validation.published import HOLDS, KNOWN_MISS, LEGEND, MISSED, check_published, load_figures
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.usercode.trust import trust_data_files
 
 FOLDER = Path(__file__).parents[3] / "geartrain" / "analysis" / "studies"
 EVIDENCE, BY, BAR, PREDICTED, ERROR, VERDICT = 2, 3, 4, 6, 7, 8
@@ -17,7 +17,7 @@ HEAD = 'paper = "one"\ntitle = "A paper, an author, 2020, somewhere"\n'
 
 @pytest.fixture(autouse=True)
 def _functions_of_this_module_may_run():
-    with trusting():
+    with trust_data_files():
         yield
 
 
@@ -57,7 +57,7 @@ def write(folder, *figures, head=HEAD, name="one.toml"):
     return path
 
 
-def test_figures_that_hold_and_figures_that_do_not(tmp_path):
+def test_verdicts_follow_tolerances_and_bounds(tmp_path):
     write(
         tmp_path,
         figure("equal"),
@@ -78,7 +78,7 @@ def test_figures_that_hold_and_figures_that_do_not(tmp_path):
     missed = {"far", "not least", "not most", "absurdly much", "absurdly little", "faster at least"}
     assert verdicts == {name: MISSED if name in missed else HOLDS for name in verdicts}
     assert section.missed == 6
-    assert section.notes[0] == NOTE
+    assert section.notes[0] == LEGEND
     assert "one, far: predicted 7, published 14 (-50.0%)   MISSED" in section.notes
     assert {row[BAR] for row in section.rows} == {
         "within 10 %",
@@ -96,7 +96,7 @@ def test_figures_that_hold_and_figures_that_do_not(tmp_path):
     assert {row[1]: row[ERROR] for row in section.rows}["near"] == pytest.approx(7 / 6.5 - 1)
 
 
-def test_a_figure_that_is_known_to_be_missed_is_told_and_not_counted(tmp_path):
+def test_known_miss_is_reported_but_not_counted(tmp_path):
     why = 'tolerance = 0.1\nknown_miss = "the paper has seven and a half"'
     write(
         tmp_path,
@@ -106,13 +106,13 @@ def test_a_figure_that_is_known_to_be_missed_is_told_and_not_counted(tmp_path):
         figure("new", published="14.0"),
     )
     section = check_published(tmp_path)
-    assert [row[VERDICT] for row in section.rows] == [KNOWN, KNOWN, HOLDS, MISSED]
+    assert [row[VERDICT] for row in section.rows] == [KNOWN_MISS, KNOWN_MISS, HOLDS, MISSED]
     assert section.rows[1][ERROR] == pytest.approx(1.5)  # too high by one and a half times its size
-    assert (section.missed, section.known) == (1, 2)
+    assert (section.missed, section.known_misses) == (1, 2)
     assert section.notes[2] == "one: 2 known to be missed; reason: the paper has seven and a half"
 
 
-def test_kinds_of_evidence_are_counted_apart(tmp_path):
+def test_evidence_kinds_are_counted_separately(tmp_path):
     write(
         tmp_path,
         figure("measured"),
@@ -139,7 +139,7 @@ def test_kinds_of_evidence_are_counted_apart(tmp_path):
         ({"function": "leaving"}, "SystemExit"),
     ],
 )
-def test_what_cannot_be_predicted_is_missed_and_the_others_go_on(tmp_path, changes, words):
+def test_prediction_error_counts_as_miss_and_others_continue(tmp_path, changes, words):
     write(tmp_path, figure("first", **changes), figure("second"))
     section = check_published(tmp_path)
     first, second = section.rows
@@ -150,7 +150,7 @@ def test_what_cannot_be_predicted_is_missed_and_the_others_go_on(tmp_path, chang
     assert section.missed == 1 and "cannot be predicted" in section.notes[2]
 
 
-def test_a_strategy_that_does_not_exist(tmp_path):
+def test_unknown_strategy_counts_as_miss(tmp_path):
     setting = '{ strategy = "not_yet", cluster = "ethernet-1g", workload = { parameters = 8 }, ranks = 2, batch = 2 }'
     text = figure(given=setting).replace(f"{__name__}:seven", "geartrain.analysis.validation.quantities:step_time")
     write(tmp_path, text)
@@ -163,7 +163,7 @@ def test_a_strategy_that_does_not_exist(tmp_path):
 @pytest.mark.parametrize(
     ("text", "value"), [("1.27", 1.27), ("3", 3.0), ('"38 ms"', 0.038), ('"10 Gbit/s"', 1.25e9), ('"98 MB"', 98e6)]
 )
-def test_published_values(tmp_path, text, value):
+def test_published_values_are_parsed_to_si_units(tmp_path, text, value):
     assert load_figures(write(tmp_path, figure(published=text))).figure[0].published == value
 
 
@@ -190,25 +190,25 @@ def test_published_values(tmp_path, text, value):
         (["figure = []"], "figure: is empty"),
     ],
 )
-def test_what_is_wrong_in_a_file_is_named(tmp_path, figures, words):
+def test_invalid_file_error_names_the_problem(tmp_path, figures, words):
     path = write(tmp_path, *figures)
     with pytest.raises(ConfigurationError, match=words):
         load_figures(path)
 
 
-def test_a_file_that_is_no_toml(tmp_path):
+def test_invalid_toml_raises(tmp_path):
     path = write(tmp_path, "[[figure")
     with pytest.raises(ConfigurationError, match="is not valid TOML"):
         load_figures(path)
 
 
-def test_which_files_are_read(tmp_path):
+def test_only_selected_paper_files_are_read(tmp_path):
     write(tmp_path, figure("a"))
     write(tmp_path, figure("b"), head=HEAD.replace('"one"', '"two"'), name="two.toml")
     (tmp_path / "grid.toml").write_text("ranks = [2, 4]\n")
     assert [row[0] for row in check_published(tmp_path).rows] == ["one", "two"]
     assert [row[0] for row in check_published(tmp_path, ["two"]).rows] == ["two"]
-    with pytest.raises(UnknownName, match="did you mean 'two'"):
+    with pytest.raises(UnknownNameError, match="did you mean 'two'"):
         check_published(tmp_path, ["twoo"])
     write(tmp_path, figure("c"), name="three.toml")
     with pytest.raises(ConfigurationError, match="'one' has another file"):
@@ -217,12 +217,12 @@ def test_which_files_are_read(tmp_path):
         check_published(tmp_path / "absent")
 
 
-def shipped():
+def bundled_study_files():
     return [path for path in sorted(FOLDER.glob("*.toml")) if "[[figure]]" in path.read_text()]
 
 
-@pytest.mark.parametrize("path", shipped(), ids=lambda path: path.stem)
-def test_the_files_of_the_project_can_be_read_and_their_functions_exist(path):
+@pytest.mark.parametrize("path", bundled_study_files(), ids=lambda path: path.stem)
+def test_bundled_files_load_and_their_functions_exist(path):
     paper = load_figures(path)
     assert paper.paper == path.stem
     for one in paper.figure:
@@ -231,12 +231,12 @@ def test_the_files_of_the_project_can_be_read_and_their_functions_exist(path):
 
 
 @pytest.mark.parametrize("paper", ["daso", "dreamddp", "leading-edge", "ps-p2p-ring"])
-def test_figures_that_must_hold(paper):
+def test_selected_papers_match_all_figures(paper):
     section = check_published(FOLDER, [paper])
     assert section.missed == 0 and all(row[VERDICT] == HOLDS for row in section.rows)
 
 
-def test_the_all_reduce_after_backward_of_the_survey_is_within_its_bar():
+def test_survey_all_reduce_figures_are_within_tolerance():
     figures = [one for one in load_figures(FOLDER / "comm-survey.toml").figure if one.name.startswith("BSP-A2A")]
     assert len(figures) == 24
     assert [one.name for one in figures if not one.holds(one.predicted())] == []

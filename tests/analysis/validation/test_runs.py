@@ -1,4 +1,4 @@
-"""From outcomes to a section, and going on where a validation was ended; nothing runs here."""
+"""Tests for building report sections and resuming a validation, without actual runs."""
 
 import itertools
 import json
@@ -8,17 +8,17 @@ from rich.console import Console
 
 from geartrain.analysis.compare.grid import Cell
 from geartrain.analysis.validation import runs
-from geartrain.analysis.validation.cells import Outcome, Runner, bandwidth_term, step_of
-from geartrain.analysis.validation.grid import FOLDER, GRID_FILE, load_grids
-from geartrain.analysis.validation.runs import COLUMNS, describe, run_cases, runs_section
-from geartrain.analysis.validation.section import Section
+from geartrain.analysis.validation.case_runner import CaseOutcome, CaseRunner, bandwidth_term, phase_means
+from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, load_grids
+from geartrain.analysis.validation.runs import COLUMNS, describe_outcome, run_cases, runs_section
+from geartrain.analysis.validation.section import ValidationSection
 from geartrain.analysis.validation.table import print_section, section_table, validation_json
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated.engine import EmulatedEngine
 from tests.analysis.validation.outcomes import case, outcome
-from tests.perf.trace.logs import Blocked, rank, record
+from tests.perf.trace.logs import BlockedInterval, rank, record
 
-FILE = load_grids(FOLDER / GRID_FILE)
+FILE = load_grids(STUDIES_DIR / GRID_FILE)
 KEYS = [
     "grid",
     "engine",
@@ -43,7 +43,7 @@ KEYS = [
 ]
 
 
-class Told:
+class ProgressLog:
     def __init__(self):
         self.lines = []
 
@@ -56,7 +56,7 @@ class Told:
 
 def section():
     bound = outcome(2.0, 4.0, on=case("parameter_server"), host_busy=0.9)
-    lost = Outcome(case=case("peer_to_peer"), failed="rank 1 was lost\n  see there")
+    lost = CaseOutcome(case=case("peer_to_peer"), failed="rank 1 was lost\n  see there")
     return runs_section("emulated", FILE, [outcome(1.02, 1.0), bound, lost])
 
 
@@ -87,8 +87,10 @@ def test_a_real_cell_is_shown_without_a_verdict():
     assert found.details["cells"][0]["trustworthy"] is None
 
 
-def test_a_table_for_people_has_units_and_percent():
-    found = Section(title="T", columns=("a [s]", "b [%]", "c"), rows=[(0.0021, 0.5, True), (1.0, None, "[x]")])
+def test_table_shows_units_and_percentages():
+    found = ValidationSection(
+        title="T", columns=("a [s]", "b [%]", "c"), rows=[(0.0021, 0.5, True), (1.0, None, "[x]")]
+    )
     console = Console(width=60, record=True)
     console.print(section_table(found))
     lines = [line.split() for line in console.export_text().splitlines()]
@@ -96,85 +98,87 @@ def test_a_table_for_people_has_units_and_percent():
 
 
 def test_a_section_without_rows_says_why(capsys):
-    print_section(Console(), Section(title="T", columns=("a",), rows=[], notes=["not run: no links here"]))
+    print_section(Console(), ValidationSection(title="T", columns=("a",), rows=[], notes=["not run: no links here"]))
     assert capsys.readouterr().out.splitlines()[:2] == ["T", "not run: no links here"]
 
 
-def test_rows_fit_their_columns():
+def test_row_length_mismatch_raises():
     with pytest.raises(ValueError, match="a row of 1 values in a table of 2 columns"):
-        Section(title="T", columns=("a", "b"), rows=[("x",)])
+        ValidationSection(title="T", columns=("a", "b"), rows=[("x",)])
 
 
 def test_the_bandwidth_term_is_that_of_the_busiest_link():
     run = record()
     run.link_bytes = {"node-0.up": 3e6, "node-1.down": 6e6}
-    rate = {link.name: link.capacity for link in Cell(case().strategy, case().cluster, 2).place().links}["node-1.down"]
+    rate = {link.name: link.capacity for link in Cell(case().strategy, case().cluster, 2).placement().links}[
+        "node-1.down"
+    ]
     assert bandwidth_term(case(), run) == pytest.approx(6e6 / rate / 3)
     run.link_bytes = {}
     assert bandwidth_term(case(), run) is None
 
 
-def test_cells_that_ended_are_read_when_it_goes_on(tmp_path, monkeypatch):
+def test_resume_loads_finished_cases(tmp_path, monkeypatch):
     ran = []
 
     def fake(self, one):
         ran.append(str(one.strategy))
         return outcome(1.02, 1.0, on=one, folders={"simulated": "runs/a"})
 
-    monkeypatch.setattr(Runner, "_run", fake)
+    monkeypatch.setattr(CaseRunner, "_run", fake)
     both = [case("synchronous"), case("peer_to_peer")]
-    first = run_cases(both[:1], tmp_path, False, Told())
-    told = Told()
+    first = run_cases(both[:1], tmp_path, False, ProgressLog())
+    told = ProgressLog()
     second = run_cases(both, tmp_path, True, told)
     assert ran == ["synchronous", "peer_to_peer"]
     assert second.outcomes[0] == first.outcomes[0]
     assert "(read)" in told.lines[1] and "(read)" not in told.lines[3]
-    run_cases([case("synchronous", steps=4)], tmp_path, True, Told())
+    run_cases([case("synchronous", steps=4)], tmp_path, True, ProgressLog())
     assert ran[-1] == "synchronous", "of another configuration"
 
 
-def test_ctrl_c_leaves_what_had_ended(tmp_path, monkeypatch):
+def test_interrupt_keeps_finished_cases(tmp_path, monkeypatch):
     def fake(self, one):
         if str(one.strategy) == "peer_to_peer":
             raise KeyboardInterrupt
         return outcome(on=one)
 
-    monkeypatch.setattr(Runner, "_run", fake)
-    found = run_cases([case("synchronous"), case("peer_to_peer")], tmp_path, False, Told())
+    monkeypatch.setattr(CaseRunner, "_run", fake)
+    found = run_cases([case("synchronous"), case("peer_to_peer")], tmp_path, False, ProgressLog())
     assert found.interrupted and [str(one.case.strategy) for one in found.outcomes] == ["synchronous"]
     assert [path.name for path in (tmp_path / "cells").iterdir()] == [f"{case().name}.json"]
 
 
-def test_an_engine_that_cannot_run_here_says_so(monkeypatch):
+def test_unavailable_engine_is_reported(monkeypatch):
     def refused(self, *args, **options):
         raise ConfigurationError("no network namespaces here")
 
     monkeypatch.setattr(EmulatedEngine, "run", refused)
-    found = runs.not_possible("emulated")
+    found = runs.unavailable_section("emulated")
     assert found.missed == 0 and "no network namespaces here" in found.notes[0]
-    assert runs.not_possible("real") is None
+    assert runs.unavailable_section("real") is None
 
 
-def test_a_failed_cell_in_one_line():
-    assert describe(Outcome(case=case(), failed="lost\nmore")).endswith("ethernet-1g: failed: lost")
-    assert describe(outcome(1.1, 1.0)).endswith("1.1 s simulated, 1 s measured, +10.0%")
+def test_outcome_is_summarized_in_one_line():
+    assert describe_outcome(CaseOutcome(case=case(), failed="lost\nmore")).endswith("ethernet-1g: failed: lost")
+    assert describe_outcome(outcome(1.1, 1.0)).endswith("1.1 s simulated, 1 s measured, +10.0%")
 
 
-def test_phases_are_means_over_the_workers_and_the_step_is_its_slowest_workers():
+def test_phases_average_workers_and_step_time_uses_slowest():
     """In step 1 rank 0 computes for 3 s and waits for 1 s, rank 1 computes for 6 s; step 0 warms up."""
-    first = rank(0, blocked=[Blocked(1.0, 2.0, None, "", "queue")], steps=[(0.0, 1.0), (1.0, 5.0)])
+    first = rank(0, blocked=[BlockedInterval(1.0, 2.0, None, "", "queue")], steps=[(0.0, 1.0), (1.0, 5.0)])
     second = rank(1, steps=[(0.0, 1.0), (1.0, 7.0)])
     server = rank(2, steps=[(0.0, 1.0), (1.0, 9.0)], role="server")
     run = record(first, second, server)
-    found = step_of(run)
+    found = phase_means(run)
     assert (found.step_time, found.compute, found.wait, found.exposed_communication) == (6.0, 4.5, 0.5, 0.0)
-    assert step_of(None) is None
+    assert phase_means(None) is None
 
 
 @pytest.mark.parametrize(("steps", "counted"), [(1, 1), (2, 1), (3, 2), (6, 4), (8, 5)])
 def test_a_third_of_the_steps_warms_up(steps, counted):
-    """Steps that warm up take 9 s, the others 1 s; a single step is all there is."""
+    """Warm-up steps take 9 s and the others 1 s. A single-step run has no warm-up."""
     warm_up = steps - counted
     ends = list(itertools.accumulate(9.0 if step < warm_up else 1.0 for step in range(steps)))
     one = rank(0, steps=list(zip([0.0, *ends], ends, strict=False)))
-    assert step_of(record(one)).step_time == 1.0
+    assert phase_means(record(one)).step_time == 1.0

@@ -1,22 +1,29 @@
-"""Sharded training of large models: the closed form by hand, against the program simulated, and what must hold."""
+"""Tests of the sharded training model against hand calculations, simulation and scaling trends."""
 
 from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
-from geartrain.analysis.predict.change import changed
+from geartrain.analysis.predict.cluster_edits import with_cluster_value
 from geartrain.analysis.studies import llm_scaling
-from geartrain.analysis.studies.sharded import SIZES, Layout, Machines, Transformer, layer_times, sharded_step
+from geartrain.analysis.studies.sharded import (
+    SIZES,
+    DecoderShape,
+    ShardedLayout,
+    TrainingHardware,
+    layer_times,
+    sharded_step,
+)
 from geartrain.analysis.studies.sharded_program import simulated_step
 from geartrain.analysis.validation.quantities import bus_bandwidth
-from geartrain.common.errors import ConfigurationError, UnknownName
+from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.perf.cluster import Placement, load_cluster, parse_cluster
-from geartrain.perf.comm.on_topology import native_collective
+from geartrain.perf.comm.transfer_times import native_collective_cost
 
 # Four layers of 4 million parameters: gathers among 16 take longer than computing.
-SMALL = Transformer(layers=4, width=1000, inner=0, keys=1000, vocabulary=0)
-DEVICES = Machines(
+SMALL = DecoderShape(num_layers=4, hidden_size=1000, intermediate_size=0, kv_size=1000, vocab_size=0)
+DEVICES = TrainingHardware(
     cluster=parse_cluster("""
         name = "single"
         source = "chosen"
@@ -30,7 +37,7 @@ DEVICES = Machines(
 )
 
 
-def test_a_step_by_hand():
+def test_step_matches_hand_calculation():
     assert SMALL.parameters == 16_000_000
     flop = 6 * 16e6 + 12 * 4 * 1000 * 500
     assert SMALL.flop_per_token(500) == flop
@@ -38,13 +45,13 @@ def test_a_step_by_hand():
     gather = 15 * 1e-4 + 15 / 16 * 8e6 / 10e9
     forward, backward = compute / 3, compute * 2 / 3
     assert forward < gather and backward < gather
-    step = sharded_step(SMALL, DEVICES, Layout(ranks=16), batch=32, length=500)
+    step = sharded_step(SMALL, DEVICES, ShardedLayout(ranks=16), batch=32, seq_len=500)
     assert step.time == pytest.approx(8 * gather + forward + backward, rel=1e-12)
     assert step.compute == pytest.approx(4 * compute, rel=1e-12)
     assert step.exposed == pytest.approx(step.time - step.compute, rel=1e-12)
     assert step.communication == pytest.approx(8 * gather, rel=1e-12)
     assert step.mfu == pytest.approx(4 * compute / step.time, rel=1e-12)
-    again = sharded_step(SMALL, DEVICES, Layout(ranks=16, reshard=True), batch=32, length=500)
+    again = sharded_step(SMALL, DEVICES, ShardedLayout(ranks=16, reshard=True), batch=32, seq_len=500)
     assert again.time == pytest.approx(11 * gather + forward, rel=1e-12)
 
 
@@ -52,52 +59,58 @@ def test_a_step_by_hand():
 @pytest.mark.parametrize(
     "layout",
     [
-        Layout(ranks=8),
-        Layout(ranks=16),
-        Layout(ranks=16, reshard=True),
-        pytest.param(Layout(ranks=64), marks=pytest.mark.slow),
+        ShardedLayout(ranks=8),
+        ShardedLayout(ranks=16),
+        ShardedLayout(ranks=16, reshard=True),
+        pytest.param(ShardedLayout(ranks=64), marks=pytest.mark.slow),
     ],
     ids=str,
 )
-def test_the_closed_form_is_the_simulated_program(layout, length):
-    model, devices = replace(SIZES["7b"], layers=4), replace(llm_scaling.generation("h100"), efficiency=0.4)
-    closed = sharded_step(model, devices, layout, batch=2 * layout.ranks, length=length)
-    simulated = simulated_step(model, devices, layout, batch=2 * layout.ranks, length=length)
+def test_analytical_model_matches_simulation(layout, length):
+    model, devices = replace(SIZES["7b"], num_layers=4), replace(llm_scaling.fitted_hardware("h100"), efficiency=0.4)
+    closed = sharded_step(model, devices, layout, batch=2 * layout.ranks, seq_len=length)
+    simulated = simulated_step(model, devices, layout, batch=2 * layout.ranks, seq_len=length)
     assert simulated == pytest.approx(closed.time, rel=1e-6)
 
 
-def test_activations_and_parameters_that_travel_at_once_share_the_links_of_a_node():
-    model, devices = replace(SIZES["7b"], layers=4), replace(llm_scaling.generation("h100"), efficiency=0.4)
-    layout = Layout(ranks=16, tensor=2)
+def test_tp_and_fsdp_collectives_contend_for_node_links():
+    model, devices = replace(SIZES["7b"], num_layers=4), replace(llm_scaling.fitted_hardware("h100"), efficiency=0.4)
+    layout = ShardedLayout(ranks=16, tensor=2)
     closed, simulated = (run(model, devices, layout, batch=32) for run in (sharded_step, simulated_step))
-    assert closed.time < simulated < 1.05 * closed.time  # the closed form lets them pass each other
+    assert closed.time < simulated < 1.05 * closed.time  # the analytical model ignores this contention
 
 
-def test_parts_add_up_and_one_device_waits_for_nobody():
-    devices = llm_scaling.generation("h100")
-    alone = sharded_step(SIZES["7b"], devices, Layout(ranks=1), batch=2)
+def test_components_sum_and_single_device_has_no_communication():
+    devices = llm_scaling.fitted_hardware("h100")
+    alone = sharded_step(SIZES["7b"], devices, ShardedLayout(ranks=1), batch=2)
     assert alone.exposed == 0 and alone.communication == 0 and alone.time == alone.compute
     assert alone.mfu == pytest.approx(devices.efficiency)
-    for layout in (Layout(ranks=512), Layout(ranks=512, tensor=4), Layout(ranks=512, tensor=4, pipeline=2)):
+    for layout in (
+        ShardedLayout(ranks=512),
+        ShardedLayout(ranks=512, tensor=4),
+        ShardedLayout(ranks=512, tensor=4, pipeline=2),
+    ):
         step = sharded_step(SIZES["7b"], devices, layout, batch=1024)
         assert step.compute + step.exposed + step.bubble == pytest.approx(step.time, rel=1e-12)
         assert 0 <= step.exposed <= step.communication
     assert step.bubble > 0
 
 
-def weak(ranks, **layout):
-    return sharded_step(SIZES["7b"], llm_scaling.generation("h100"), Layout(ranks=ranks, **layout), batch=2 * ranks).mfu
+def weak_scaling_mfu(ranks, **layout):
+    return sharded_step(
+        SIZES["7b"], llm_scaling.fitted_hardware("h100"), ShardedLayout(ranks=ranks, **layout), batch=2 * ranks
+    ).mfu
 
 
-def test_weak_scaling_is_flat_until_gathers_show_and_falls_then():
-    rates = [weak(ranks) for ranks in (8, 16, 32, 64, 128, 256, 512, 1024, 2048)]
+def test_weak_scaling_is_flat_until_all_gathers_are_exposed():
+    rates = [weak_scaling_mfu(ranks) for ranks in (8, 16, 32, 64, 128, 256, 512, 1024, 2048)]
     assert rates == sorted(rates, reverse=True)
     assert rates[6] > 0.98 * rates[0] and all(b < 0.95 * a for a, b in pairwise(rates[6:]))
 
 
 def test_tensor_parallelism_has_an_optimum_in_the_middle_at_scale():
-    assert weak(8) > weak(8, tensor=2) > weak(8, tensor=4)
-    at_scale = [weak(2048, tensor=degree) for degree in (1, 2, 4, 8)]
+    assert weak_scaling_mfu(8) > weak_scaling_mfu(8, tensor=2) > weak_scaling_mfu(8, tensor=4)
+    at_scale = [weak_scaling_mfu(2048, tensor=degree) for degree in (1, 2, 4, 8)]
     assert max(at_scale) == at_scale[2]
 
 
@@ -110,32 +123,32 @@ def test_strong_scaling_is_concave():
     assert slopes == sorted(slopes, reverse=True) and slopes[-1] > 0
 
 
-def test_more_peak_alone_gives_less_than_it_promises():
-    devices, layout = llm_scaling.generation("h100"), Layout(ranks=128)
-    faster = replace(devices, cluster=changed(devices.cluster, "device.flops", 2.0))
+def test_doubling_peak_flops_gives_sublinear_speedup():
+    devices, layout = llm_scaling.fitted_hardware("h100"), ShardedLayout(ranks=128)
+    faster = replace(devices, cluster=with_cluster_value(devices.cluster, "device.flops", 2.0))
     slow, fast = (sharded_step(SIZES["7b"], one, layout, batch=256) for one in (devices, faster))
     assert slow.time / 2 < fast.time < slow.time and fast.mfu < slow.mfu
 
 
-def test_shards_within_a_node_hide_what_shards_over_all_do_not():
-    assert weak(2048, shards="node") > 0.95 * weak(8) > 1.5 * weak(2048)
-    devices, layout = llm_scaling.generation("h100"), Layout(ranks=64, shards="node")
-    times = layer_times(SIZES["7b"], devices, layout, batch=128, length=4096)
+def test_hybrid_sharding_hides_communication_at_scale():
+    assert weak_scaling_mfu(2048, shards="node") > 0.95 * weak_scaling_mfu(8) > 1.5 * weak_scaling_mfu(2048)
+    devices, layout = llm_scaling.fitted_hardware("h100"), ShardedLayout(ranks=64, shards="node")
+    times = layer_times(SIZES["7b"], devices, layout, batch=128, seq_len=4096)
     shard = 2 * round(SIZES["7b"].parameters / 32 / 8)
     node, all_nodes = (Placement(devices.cluster, ranks) for ranks in (8, 64))
-    assert times.gather == native_collective(node, "all_gather", 8 * shard, 2)[0]
-    copies = native_collective(all_nodes, "all_reduce", shard, 2, ranks=range(0, 64, 8))[0]
-    assert times.scatter == pytest.approx(native_collective(node, "reduce_scatter", 8 * shard, 2)[0] + copies)
+    assert times.gather == native_collective_cost(node, "all_gather", 8 * shard, 2)[0]
+    copies = native_collective_cost(all_nodes, "all_reduce", shard, 2, ranks=range(0, 64, 8))[0]
+    assert times.scatter == pytest.approx(native_collective_cost(node, "reduce_scatter", 8 * shard, 2)[0] + copies)
 
 
-def test_parameters_of_llama():
-    # Published counts, less norms of 2 width a layer and one more.
+def test_parameter_counts_match_llama_2():
+    # Published counts, minus two norms per layer and the final norm.
     for name, count in (("7b", 6_738_415_616), ("13b", 13_015_864_320), ("70b", 68_976_648_192)):
         model = SIZES[name]
-        assert model.parameters == count - (2 * model.layers + 1) * model.width
+        assert model.parameters == count - (2 * model.num_layers + 1) * model.hidden_size
 
 
-def test_constants_meet_the_figures_they_are_fitted_on():
+def test_fitted_constants_reproduce_their_figures():
     assert llm_scaling.best_mfu(devices="h100") == pytest.approx(0.4077, rel=1e-6)
     assert llm_scaling.throughput_change(ranks=2048, base=128) == pytest.approx(-0.3722, rel=1e-3)
 
@@ -156,14 +169,14 @@ def test_presets_reach_published_bandwidths(cluster, collective, ranks, publishe
 
 def test_a_pair_of_devices_without_a_switch_has_one_link():
     place = Placement(load_cluster("p3"), 9)
-    assert place.rate(0, 1) == pytest.approx(0.8 * 25e9)
-    assert place.rate(0, 8) == 25e9 / 8
+    assert place.bandwidth(0, 1) == pytest.approx(0.8 * 25e9)
+    assert place.bandwidth(0, 8) == 25e9 / 8
 
 
-def test_what_cannot_be():
+def test_invalid_layout_raises():
     with pytest.raises(ConfigurationError, match="3 x 1 ranks"):
-        Layout(ranks=8, tensor=3)
+        ShardedLayout(ranks=8, tensor=3)
     with pytest.raises(ConfigurationError, match="32 layers"):
-        sharded_step(SIZES["7b"], DEVICES, Layout(ranks=32, pipeline=32), batch=32)
-    with pytest.raises(UnknownName, match="h200"):
-        llm_scaling.generation("h200")
+        sharded_step(SIZES["7b"], DEVICES, ShardedLayout(ranks=32, pipeline=32), batch=32)
+    with pytest.raises(UnknownNameError, match="h200"):
+        llm_scaling.fitted_hardware("h200")

@@ -1,4 +1,4 @@
-"""The pages on studies: each paper has one, with its command, and pictures that are there and well-formed."""
+"""Each studied paper has a documentation page with its command and well-formed images."""
 
 import re
 from pathlib import Path
@@ -29,7 +29,7 @@ def test_every_paper_has_a_page_and_its_command(paper):
     assert pictures(paper)
 
 
-def test_pictures_are_those_of_the_pages():
+def test_images_are_all_referenced_and_well_formed():
     shown = set().union(*map(pictures, PAPERS))
     assert shown == set(PICTURES.glob("*.svg"))
     for path in shown:
@@ -39,7 +39,7 @@ def test_pictures_are_those_of_the_pages():
             assert 0 <= float(label.attrib["x"]) <= width and 0 <= float(label.attrib["y"]) <= height, label.text
 
 
-def test_the_map_counts_what_is_in_the_files():
+def test_index_counts_match_study_files():
     text = (STUDIES / "index.md").read_text(encoding="utf-8")
     for paper in PAPERS:
         count, held, missed = map(

@@ -1,15 +1,21 @@
-"""Trust, rank correlation and bars, by numbers that can be done in one's head."""
+"""Tests of trust criteria, rank correlation and accuracy thresholds."""
 
 import math
 
 import pytest
 
-from geartrain.analysis.validation.cells import Outcome
-from geartrain.analysis.validation.grid import Bars, Trust
-from geartrain.analysis.validation.verdict import judge, kendall, swapped, tau_of, why_not
+from geartrain.analysis.validation.case_runner import CaseOutcome
+from geartrain.analysis.validation.grid import AccuracyThresholds, TrustCriteria
+from geartrain.analysis.validation.verdict import (
+    check_thresholds,
+    kendall_tau,
+    misordered_pairs,
+    rank_correlation,
+    untrusted_reason,
+)
 from tests.analysis.validation.outcomes import case, outcome, step
 
-FOUR = ("synchronous", "parameter_server", "peer_to_peer", "peer_to_peer:kind=broadcast")
+STRATEGIES = ("synchronous", "parameter_server", "peer_to_peer", "peer_to_peer:kind=broadcast")
 
 
 @pytest.mark.parametrize(
@@ -29,13 +35,13 @@ FOUR = ("synchronous", "parameter_server", "peer_to_peer", "peer_to_peer:kind=br
         ({"failed": "a rank was lost"}, "failed"),
     ],
 )
-def test_a_cell_is_believed_if_it_measures_the_wires_and_not_the_host(changes, says):
-    assert why_not(outcome(**changes), Trust()) == says
+def test_case_is_trusted_only_if_network_bound(changes, says):
+    assert untrusted_reason(outcome(**changes), TrustCriteria()) == says
 
 
-def test_a_real_cell_has_no_wires_to_judge_it_by():
+def test_real_run_is_exempt_from_trust_criteria():
     real = outcome(on=case(engine="real"), bandwidth_term=None, small_collective=None, host_busy=None)
-    assert why_not(real, Trust()) is None
+    assert untrusted_reason(real, TrustCriteria()) is None
 
 
 @pytest.mark.parametrize(
@@ -49,59 +55,64 @@ def test_a_real_cell_has_no_wires_to_judge_it_by():
         ((1,), (2,), None),
     ],
 )
-def test_kendall_is_what_it_is_by_hand(xs, ys, tau):
-    assert kendall(xs, ys) == (tau if tau is None else pytest.approx(tau))
+def test_kendall_tau_matches_hand_calculation(xs, ys, tau):
+    assert kendall_tau(xs, ys) == (tau if tau is None else pytest.approx(tau))
 
 
-def test_strategies_that_are_as_fast_may_change_places():
-    assert swapped([1.00, 1.02, 2.0], [1.1, 1.0, 1.05], tie=0.03) == [(0, 2)]
-    assert swapped([1.00, 1.02, 2.0], [1.1, 1.0, 1.05], tie=0.01) == [(0, 1), (0, 2)]
+def test_tied_strategies_may_swap_order():
+    assert misordered_pairs([1.00, 1.02, 2.0], [1.1, 1.0, 1.05], tie=0.03) == [(0, 2)]
+    assert misordered_pairs([1.00, 1.02, 2.0], [1.1, 1.0, 1.05], tie=0.01) == [(0, 1), (0, 2)]
 
 
-def test_errors_are_shares_of_the_measured_step():
-    one = Outcome(case=case(), simulated=step(1.1, 0.6, 0.3, 0.2), measured=step(1.0, 0.5, 0.25, 0.25))
+def test_errors_are_fractions_of_measured_step_time():
+    one = CaseOutcome(case=case(), simulated=step(1.1, 0.6, 0.3, 0.2), measured=step(1.0, 0.5, 0.25, 0.25))
     assert one.errors == pytest.approx({"step_time": 0.1, "compute": 0.1, "exposed_communication": 0.05, "wait": -0.05})
-    assert Outcome(case=case(), simulated=step(1.0)).errors == {}
+    assert CaseOutcome(case=case(), simulated=step(1.0)).errors == {}
 
 
-def judged(*outcomes, **bars):
-    return {bar.what.split(",")[0]: (bar.found, bar.met) for bar in judge(outcomes, Trust(), Bars(**bars))}
+def threshold_results(*outcomes, **bars):
+    return {
+        bar.what.split(",")[0]: (bar.found, bar.met)
+        for bar in check_thresholds(outcomes, TrustCriteria(), AccuracyThresholds(**bars))
+    }
 
 
 def cells(*times, **changes):
     """One cell for each (simulated, measured), each of another strategy."""
-    return [outcome(*pair, on=case(text), **changes) for text, pair in zip(FOUR, times, strict=False)]
+    return [outcome(*pair, on=case(text), **changes) for text, pair in zip(STRATEGIES, times, strict=False)]
 
 
-def test_bars_hold_for_cells_that_are_believed():
+def test_thresholds_apply_only_to_trusted_cases():
     good = cells((1.02, 1.0), (2.08, 2.0), (3.3, 3.0))
-    bound = outcome(9.0, 4.0, on=case(FOUR[3]), host_busy=0.95)
-    assert judged(*good, bound) == {
+    bound = outcome(9.0, 4.0, on=case(STRATEGIES[3]), host_busy=0.95)
+    assert threshold_results(*good, bound) == {
         "share of trustworthy cells": (0.75, True),
         "median step-time error": (pytest.approx(0.04), True),
         "worst step-time error": (pytest.approx(0.1), True),
         "strategies in another order": (0, True),
         "cells that failed": (0, True),
     }
-    assert tau_of([*good, bound]) == 1.0
+    assert rank_correlation([*good, bound]) == 1.0
 
 
-def test_bars_are_missed():
-    found = judged(*cells((1.3, 1.0), (1.2, 1.1), (3.0, 3.0)), outcome(on=case(FOUR[3]), failed="lost"))
+def test_large_errors_and_failures_miss_thresholds():
+    found = threshold_results(
+        *cells((1.3, 1.0), (1.2, 1.1), (3.0, 3.0)), outcome(on=case(STRATEGIES[3]), failed="lost")
+    )
     assert found["median step-time error"] == (pytest.approx(1 / 11), False)
     assert found["worst step-time error"] == (pytest.approx(0.3), False)
     assert found["strategies in another order"] == (1, False)
     assert found["cells that failed"] == (1, False)
 
 
-def test_nothing_believed_is_nothing_reached():
-    found = judged(*cells((1.0, 1.0), (2.0, 2.0), host_busy=0.9))
+def test_no_trusted_cases_misses_thresholds():
+    found = threshold_results(*cells((1.0, 1.0), (2.0, 2.0), host_busy=0.9))
     assert [met for _, met in found.values()] == [False, False, False, False, True]
     assert found["median step-time error"][0] is None and found["strategies in another order"][0] is None
 
 
-def test_the_worst_case_and_what_changed_places_are_named():
-    told = [str(bar) for bar in judge(cells((1.3, 1.0), (1.2, 1.1)), Trust(), Bars())]
+def test_worst_case_and_misordered_pairs_are_named():
+    told = [str(bar) for bar in check_thresholds(cells((1.3, 1.0), (1.2, 1.1)), TrustCriteria(), AccuracyThresholds())]
     assert (
         told[2]
         == "g: worst step-time error, at most 0.12: 0.3 (g: synchronous, digits, 2 workers, ethernet-1g)   MISSED"
@@ -109,5 +120,5 @@ def test_the_worst_case_and_what_changed_places_are_named():
     assert told[3].endswith("1 (g: synchronous, digits, 2 workers, ethernet-1g and parameter_server)   MISSED")
 
 
-def test_grids_that_are_not_judged_have_no_bars():
-    assert judge([outcome(9.0, 1.0, on=case(judged=False))], Trust(), Bars()) == []
+def test_unjudged_grids_have_no_thresholds():
+    assert check_thresholds([outcome(9.0, 1.0, on=case(judged=False))], TrustCriteria(), AccuracyThresholds()) == []

@@ -1,4 +1,4 @@
-"""Loops with Accelerate, which needs no plug; args and output are those of lightning_trainer.py."""
+"""Trains with Accelerate, which needs no adapter. Arguments and output match lightning_trainer.py."""
 
 import json
 import sys
@@ -43,7 +43,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
             data.set_epoch(epoch)
             total = torch.zeros(())
             for inputs, labels in data:
-                with accelerator.accumulate(model):
+                with accelerator.num_microbatches(model):
                     loss = nn.functional.cross_entropy(model(inputs), labels)
                     accelerator.backward(loss)
                     if accelerator.sync_gradients:

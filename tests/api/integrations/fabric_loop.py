@@ -1,4 +1,4 @@
-"""Loops with Lightning Fabric; args and output are those of lightning_trainer.py."""
+"""Trains with Lightning Fabric. Arguments and output match lightning_trainer.py."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Trainings with the Hugging Face Trainer; args and output are those of lightning_trainer.py."""
+"""Trains with the Hugging Face Trainer. Arguments and output match lightning_trainer.py."""
 
 import json
 import sys

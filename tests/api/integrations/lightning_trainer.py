@@ -1,7 +1,7 @@
-"""Lightning trainings on the processes of this launch; what each comes to is printed as a line of JSON.
+"""Trains with Lightning on the launched processes and prints one JSON line per case.
 
-Args: trainings like "synchronous" or "ddp accumulate=4". With "resume=1", the training ends after an epoch and goes on
-from its checkpoint.
+The arguments are an output folder and cases such as "synchronous" or "ddp accumulate=4". With "resume=1", training
+stops after one epoch and resumes from its checkpoint.
 """
 
 import json

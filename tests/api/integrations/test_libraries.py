@@ -1,4 +1,4 @@
-"""Strategies in the libraries' own training loops, on two processes, held against the libraries' own DDP."""
+"""Compares strategies in third-party training loops with each library's DDP, on two processes."""
 
 import importlib.util
 import json
@@ -21,7 +21,7 @@ LIBRARIES = dict.fromkeys(CASES, "lightning") | {"hf_trainer": "transformers", "
 
 @pytest.mark.parametrize("script", CASES)
 def test_a_library_trains_with_strategies(script, tmp_path):
-    """`synchronous` is DDP to the bit, others learn, and what is resumed ends as if it had not been interrupted."""
+    """`synchronous` matches DDP bitwise, other strategies converge, and resumed runs match uninterrupted ones."""
     if importlib.util.find_spec(LIBRARIES[script]) is None:
         pytest.skip(f"{LIBRARIES[script]} is not installed; the extra 'libraries' has it")
     own = CASES[script]

@@ -1,4 +1,4 @@
-"""What all plugs share, held against `attach`, without the libraries."""
+"""Compares `LibraryLoop` with `attach`, without any third-party library."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ from geartrain.strategies import parse
 from tests.training.loops import run
 
 
-def one(ctx):
+def make_model_and_optimizer(ctx):
     model = nn.Linear(4, 2)
     with torch.no_grad():
         model.weight.copy_(torch.arange(8.0).view(2, 4) / 8)
@@ -19,7 +19,7 @@ def one(ctx):
     return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 
 
-def steps(model, optimizer, ctx, numbers):
+def run_steps(model, optimizer, ctx, numbers):
     for number in numbers:
         optimizer.zero_grad()
         generator = torch.Generator().manual_seed(10 * number + ctx.rank)
@@ -27,9 +27,13 @@ def steps(model, optimizer, ctx, numbers):
         optimizer.step()
 
 
-def begun(strategy, model, optimizer, **options):
+def begin_loop(strategy, model, optimizer, **options):
     loop = LibraryLoop(strategy)
-    loop.begin(model, [optimizer], **{"accumulate": 1, "last_backward": lambda: True, "scaled": False, **options})
+    loop.begin(
+        model,
+        [optimizer],
+        **{"num_microbatches": 1, "last_backward": lambda: True, "uses_grad_scaler": False, **options},
+    )
     return loop
 
 
@@ -38,28 +42,28 @@ def weights(model):
 
 
 @pytest.mark.parametrize("strategy", ["synchronous", "diloco:period=3", "top_k:density=0.3", "dear"])
-def test_it_trains_like_attach_and_goes_on_from_what_it_saved(strategy, tmp_path):
+def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
     def main(ctx):
-        model, optimizer = one(ctx)
+        model, optimizer = make_model_and_optimizer(ctx)
         with geartrain.attach(parse(strategy), model, optimizer, ctx) as stepper:
-            steps(model, stepper, ctx, range(5))
+            run_steps(model, stepper, ctx, range(5))
         expected = weights(model)
 
-        model, optimizer = one(ctx)
-        loop = begun(strategy, model, optimizer)
-        steps(model, loop.optimizer, ctx, range(2))
+        model, optimizer = make_model_and_optimizer(ctx)
+        loop = begin_loop(strategy, model, optimizer)
+        run_steps(model, loop.optimizer, ctx, range(2))
         loop.apply_pending_updates()
         loop.save(tmp_path / "state")
         of_library = [model.state_dict(), optimizer.state_dict()] if ctx.rank == 0 else [None, None]
         torch.distributed.broadcast_object_list(of_library, group=ctx.workers, group_src=0)
-        loop.leave()
+        loop.abort()
 
-        model, optimizer = one(ctx)
+        model, optimizer = make_model_and_optimizer(ctx)
         model.load_state_dict(of_library[0])
         optimizer.load_state_dict(of_library[1])
-        loop = begun(strategy, model, optimizer)
+        loop = begin_loop(strategy, model, optimizer)
         loop.load(tmp_path / "state")
-        steps(model, loop.optimizer, ctx, range(2, 5))
+        run_steps(model, loop.optimizer, ctx, range(2, 5))
         loop.end()
         return expected, weights(model)
 
@@ -67,19 +71,19 @@ def test_it_trains_like_attach_and_goes_on_from_what_it_saved(strategy, tmp_path
         assert all(torch.equal(a, b) for a, b in zip(expected, found, strict=True))
 
 
-def test_another_number_of_workers_goes_on(tmp_path):
+def test_resume_with_different_worker_count(tmp_path):
     def save(ctx):
-        model, optimizer = one(ctx)
-        loop = begun("diloco:period=3", model, optimizer)
-        steps(model, loop.optimizer, ctx, range(2))
+        model, optimizer = make_model_and_optimizer(ctx)
+        loop = begin_loop("diloco:period=3", model, optimizer)
+        run_steps(model, loop.optimizer, ctx, range(2))
         loop.save(tmp_path)
         loop.end()
 
     def load(ctx):
-        model, optimizer = one(ctx)
-        loop = begun("diloco:period=3", model, optimizer)
+        model, optimizer = make_model_and_optimizer(ctx)
+        loop = begin_loop("diloco:period=3", model, optimizer)
         loop.load(tmp_path)
-        steps(model, loop.optimizer, ctx, range(2, 4))
+        run_steps(model, loop.optimizer, ctx, range(2, 4))
         loop.save(tmp_path)
         loop.end()
         return weights(model)
@@ -97,26 +101,26 @@ def test_another_number_of_workers_goes_on(tmp_path):
     ("strategy", "options", "match"),
     [
         ("parameter_server", {}, "cannot be attached to a loop"),
-        ("diloco", {"scaled": True}, "does not work with float16"),
-        ("dear", {"clips": True}, "clipping them would have no effect"),
+        ("diloco", {"uses_grad_scaler": True}, "does not work with float16"),
+        ("dear", {"clips_gradients": True}, "clipping them would have no effect"),
     ],
 )
-def test_what_cannot_be_honoured_is_refused(strategy, options, match):
+def test_unsupported_configuration_raises(strategy, options, match):
     with pytest.raises(StrategyError, match=match):
-        run(lambda ctx: begun(strategy, *one(ctx), **options))
+        run(lambda ctx: begin_loop(strategy, *make_model_and_optimizer(ctx), **options))
 
 
-def test_several_optimizers_are_refused():
+def test_multiple_optimizers_raise():
     with pytest.raises(StrategyError, match="the model has 2"):
         LibraryLoop("synchronous").begin(
-            nn.Linear(1, 1), [None, None], accumulate=1, last_backward=lambda: True, scaled=False
+            nn.Linear(1, 1), [None, None], num_microbatches=1, last_backward=lambda: True, uses_grad_scaler=False
         )
 
 
-def test_a_checkpoint_of_something_else_starts_the_strategy_anew(tmp_path):
+def test_missing_strategy_state_warns(tmp_path):
     def main(ctx):
-        model, optimizer = one(ctx)
-        loop = begun("diloco", model, optimizer)
+        model, optimizer = make_model_and_optimizer(ctx)
+        loop = begin_loop("diloco", model, optimizer)
         loop.load(tmp_path / "none")
         loop.end()
 

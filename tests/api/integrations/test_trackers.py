@@ -1,4 +1,4 @@
-"""Finished runs in trackers and tables: what arrives there is what the run wrote."""
+"""Tests that exported runs contain the values that the runs recorded."""
 
 import csv
 import json
@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import geartrain
-from geartrain.common.errors import ConfigurationError, UnknownName
+from geartrain.common.errors import ConfigurationError, UnknownNameError
 
 RUNS = ["synchronous--ethernet-1g--2", "diloco--ethernet-1g--2"]
 
@@ -22,7 +22,7 @@ def folder(tmp_path_factory):
 
 @pytest.fixture
 def losses(folder):
-    """Of the first run's steps."""
+    """The global loss of each step of the first run."""
     rows = [json.loads(line) for line in (folder / RUNS[0] / "steps.jsonl").read_text().splitlines()]
     return [sum(row["loss"] for row in rows if row["step"] == step) / 2 for step in range(3)]
 
@@ -37,8 +37,8 @@ def test_csv(folder, losses, tmp_path):
     assert len(steps) == 6 and all(float(step["step_time"]) > 0 for step in steps)
 
 
-def test_what_cannot_be_sent(folder, tmp_path, monkeypatch):
-    with pytest.raises(UnknownName, match="did you mean 'tensorboard'"):
+def test_invalid_export_target_raises(folder, tmp_path, monkeypatch):
+    with pytest.raises(UnknownNameError, match="did you mean 'tensorboard'"):
         geartrain.export(folder, to="tensorbord:x")
     with pytest.raises(ConfigurationError, match="say where to: wandb:PROJECT"):
         geartrain.export(folder, to="wandb")

@@ -1,13 +1,13 @@
-"""What is read off the C++ code of fused kernels, and what they cost."""
+"""Tests of parsing the C++ source of fused kernels and estimating their cost."""
 
 import pytest
 import torch
 
-from geartrain.common.torch_compat.compiler import Parameter, parameters_of
-from geartrain.perf.capture.fused_cost import work_of_fused
+from geartrain.common.torch_compat.compiler import KernelParameter, parse_kernel_parameters
+from geartrain.perf.capture.fused_cost import fused_kernel_cost
 
-# As the compiler writes them, without what lies around.
-LOOKS_UP = """
+# Kernels as Inductor generates them, without the surrounding code.
+EMBEDDING_KERNEL = """
 extern "C"  void  kernel(const int64_t* in_ptr0,
                        const float* in_ptr1,
                        float* out_ptr0,
@@ -21,7 +21,7 @@ extern "C"  void  kernel(const int64_t* in_ptr0,
     }
 }
 """
-UPDATES = """
+IN_PLACE_ADD_KERNEL = """
 extern "C"  void  kernel(float* in_out_ptr0, const float* in_ptr0)
 {
     auto tmp0 = in_out_ptr0[static_cast<int64_t>(x0)];
@@ -31,31 +31,31 @@ extern "C"  void  kernel(float* in_out_ptr0, const float* in_ptr0)
 """
 
 
-def test_parameters_are_read_off_the_code():
-    assert parameters_of(LOOKS_UP) == [
-        Parameter(0, reads=True, writes=False, looked_up=False),
-        Parameter(1, reads=True, writes=False, looked_up=True),
-        Parameter(2, reads=False, writes=True, looked_up=False),
+def test_kernel_parameters_are_parsed_from_source():
+    assert parse_kernel_parameters(EMBEDDING_KERNEL) == [
+        KernelParameter(0, reads=True, writes=False, indirectly_indexed=False),
+        KernelParameter(1, reads=True, writes=False, indirectly_indexed=True),
+        KernelParameter(2, reads=False, writes=True, indirectly_indexed=False),
     ]
-    assert parameters_of(UPDATES) == [
-        Parameter(0, reads=True, writes=True, looked_up=False),
-        Parameter(1, reads=True, writes=False, looked_up=False),
+    assert parse_kernel_parameters(IN_PLACE_ADD_KERNEL) == [
+        KernelParameter(0, reads=True, writes=True, indirectly_indexed=False),
+        KernelParameter(1, reads=True, writes=False, indirectly_indexed=False),
     ]
 
 
 @pytest.mark.parametrize(
     ("code", "arguments", "nbytes"),
     [
-        # 16 numbers of 8 bytes, 16 rows of 64 elements of the table, and the same written.
+        # Reads 16 indices of 8 bytes and 16 table rows of 64 elements, and writes as many rows.
         (
-            LOOKS_UP,
+            EMBEDDING_KERNEL,
             (torch.zeros(16, dtype=torch.int64), torch.zeros(1000, 64), torch.zeros(16, 64), 16),
             128 + 2 * 4096,
         ),
-        # What is updated is read and written.
-        (UPDATES, (torch.zeros(100), torch.zeros(100)), 3 * 400),
+        # A tensor updated in place is both read and written.
+        (IN_PLACE_ADD_KERNEL, (torch.zeros(100), torch.zeros(100)), 3 * 400),
     ],
 )
-def test_tensors_cost_once_and_tables_by_what_is_looked_up(code, arguments, nbytes):
-    work = work_of_fused(parameters_of(code), arguments)
+def test_fused_cost_counts_tensors_once_and_only_indexed_rows(code, arguments, nbytes):
+    work = fused_kernel_cost(parse_kernel_parameters(code), arguments)
     assert (work.nbytes, work.num_kernels, work.dtype) == (nbytes, 1, "fp32")

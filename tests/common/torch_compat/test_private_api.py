@@ -1,4 +1,4 @@
-"""The canary: fails first when private names of PyTorch move. What is built on them is tested elsewhere."""
+"""Canary tests that fail first when a private PyTorch API changes."""
 
 import inspect
 import re
@@ -23,14 +23,14 @@ from torch.utils.flop_counter import FlopCounterMode
 from geartrain.common import torch_compat
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import (
-    Call,
-    PythonGroup,
+    CollectiveCall,
+    PythonProcessGroup,
     WorldTable,
-    flash_attention_shapes,
+    meta_flash_attention,
     reduce_op_name,
     worlds_per_thread,
 )
-from geartrain.engines.simulated import NEWEST, check_release
+from geartrain.engines.simulated import MAX_TORCH_VERSION, check_torch_version
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.training.core.context import Context
@@ -39,21 +39,21 @@ ROOT = Path(__file__).parents[3]
 CLUSTER = load_cluster("ethernet-10g")
 
 
-def test_releases_that_the_names_were_not_checked_against_are_refused():
+def test_untested_torch_versions_raise():
     for tried in ("2.10.0", "2.13.0+cpu", "2.14.1"):
-        check_release(tried)
+        check_torch_version(tried)
     for other in ("2.9.1", "2.15.0a0+git1234", "3.0.0"):
         with pytest.raises(ConfigurationError, match=r"PyTorch 2\.10 to 2\.14.*this is PyTorch " + re.escape(other)):
-            check_release(other)
+            check_torch_version(other)
 
 
-def test_no_newer_release_is_installed_than_the_simulator_works_with():
+def test_torch_dependency_is_capped_at_newest_tested_version():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     (wanted,) = (text for text in project["dependencies"] if text.startswith("torch"))
-    assert wanted.endswith(f"<{NEWEST[0]}.{NEWEST[1] + 1}")
+    assert wanted.endswith(f"<{MAX_TORCH_VERSION[0]}.{MAX_TORCH_VERSION[1] + 1}")
 
 
-def test_collectives_that_older_releases_call_otherwise_come_from_here():
+def test_renamed_collectives_are_imported_from_torch_compat():
     """`from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single`, not those of `dist`."""
     named = re.compile(r"\bdist\.(all_gather|reduce_scatter)_single\b")
     sources = [path for path in (ROOT / "geartrain").rglob("*.py") if path.parent.name != "torch_private"]
@@ -68,7 +68,7 @@ def test_world_table_has_the_fields_that_torch_keeps():
     assert private == set()
 
 
-def test_methods_of_a_group_are_those_that_torch_calls():
+def test_python_group_overrides_all_collective_methods():
     asked = {
         "allreduce", "allreduce_coalesced", "broadcast", "reduce", "allgather", "allgather_coalesced",
         "_allgather_base", "all_gather_single", "all_gather_single_coalesced",
@@ -78,10 +78,10 @@ def test_methods_of_a_group_are_those_that_torch_calls():
         "monitored_barrier", "send", "recv", "recv_anysource",
     }  # fmt: skip
     assert asked <= set(vars(dist.ProcessGroup))
-    assert asked <= set(vars(PythonGroup))
+    assert asked <= set(vars(PythonProcessGroup))
 
 
-def test_the_launcher_kills_ranks_as_soon_as_it_is_told_to():
+def test_torchrun_kill_timeout_is_shortened():
     waited = []
 
     class Processes(ProcessContext):
@@ -90,28 +90,28 @@ def test_the_launcher_kills_ranks_as_soon_as_it_is_told_to():
 
     assert "_join_procs_with_timeout(30" in inspect.getsource(ProcessContext.join)
     launched = SimpleNamespace(_pc=Processes([], []))
-    torch_compat.kill_after(5.0, launched)
+    torch_compat.set_torchrun_kill_timeout(5.0, launched)
     launched._pc._join_procs_with_timeout(30)
     assert waited == [5.0]
 
 
-def test_a_receive_of_our_groups_may_be_pending_for_a_whole_run():
-    """gloo ends it by the group's timeout, and a server would end its run: torch's is half an hour."""
-    group = torch_compat.gloo_group(dist.HashStore(), 0, 1)
+def test_gloo_group_timeout_outlasts_a_run():
+    """Gloo aborts a receive at the group's timeout. PyTorch's default of 30 minutes would kill an idle server."""
+    group = torch_compat.make_gloo_group(dist.HashStore(), 0, 1)
     assert group._get_backend(torch.device("cpu")).options._timeout > timedelta(days=90)
 
 
-def test_allocations_are_told_in_order():
-    """The profiler's events of memory are read where torch gives no public way."""
-    assert torch_compat.allocations(lambda: torch.empty(10)) == [40, -40]
+def test_allocations_are_recorded_in_order():
+    """Relies on the profiler's private memory events."""
+    assert torch_compat.record_allocations(lambda: torch.empty(10)) == [40, -40]
 
 
-class Noting(PythonGroup):
-    """Writes down what it is asked for."""
+class RecordingGroup(PythonProcessGroup):
+    """A process group that records the collectives called on it."""
 
     def __init__(self) -> None:
         super().__init__(0, 2)
-        self.calls: list[Call] = []
+        self.calls: list[CollectiveCall] = []
 
     def launch(self, call, forward):
         self.calls.append(call)
@@ -124,7 +124,7 @@ class Noting(PythonGroup):
 
 
 def test_a_group_may_be_called_with_options_or_with_bare_values():
-    group, x = Noting(), torch.ones(4)
+    group, x = RecordingGroup(), torch.ones(4)
     group.allreduce([x])
     group.allreduce(x, dist.ReduceOp.MAX)
     group.broadcast(x, 1)
@@ -150,8 +150,8 @@ def test_a_group_may_be_called_with_options_or_with_bare_values():
     ]
 
 
-def test_what_is_batched_is_waited_for_together():
-    """So do messages on a group in Python whose backend has batches, as that of NCCL."""
+def test_coalesced_ops_share_one_work_handle():
+    """Covers point-to-point ops on a Python group whose backend supports coalescing, as NCCL does."""
     waited = []
 
     class Told(dist.Work):
@@ -163,7 +163,7 @@ def test_what_is_batched_is_waited_for_together():
             waited.append(self.name)
             return True
 
-    class Sending(Noting):
+    class Sending(RecordingGroup):
         def post_send(self, tensor, destination, tag):
             return Told(f"send {tag}")
 
@@ -179,20 +179,20 @@ def test_what_is_batched_is_waited_for_together():
     assert (work.wait(), waited) == (True, ["send 5", "recv 6"])
 
 
-def test_worlds_and_handlers_are_put_back():
+def test_world_and_rendezvous_handlers_are_restored():
     before = (c10d._world, c10d._new_process_group_helper, dict(_rendezvous_handlers))
     with worlds_per_thread():
         assert c10d._world is not before[0]
         assert c10d._world.pg_names == {}
-    with torch_compat.redirected_groups("gloo", torch_compat.store_of_one(), 0, 1):
+    with torch_compat.redirected_groups("gloo", torch_compat.make_local_store(), 0, 1):
         assert c10d._new_process_group_helper is not before[1]
     assert before == (c10d._world, c10d._new_process_group_helper, dict(_rendezvous_handlers))
     assert hasattr(core, "_set_thread_isolation_mode")
     assert torch._C._current_graph_task_id() == -1 and torch._C._current_autograd_node() is None
 
 
-def by_all_means(ctx: Context) -> list[float]:
-    """DDP, and functional collectives, which find their group by its name."""
+def run_ddp_and_functional_collectives(ctx: Context) -> list[float]:
+    """Run DDP and functional collectives, which look up their group by name."""
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Linear(4, 4))
     model(torch.full((2, 4), ctx.rank + 1.0)).sum().backward()
@@ -203,18 +203,18 @@ def by_all_means(ctx: Context) -> list[float]:
     return [gradient[0, 0].item(), *functional.wait_tensor(total).tolist(), *named.tolist()]
 
 
-def test_ddp_and_functional_collectives_in_a_rank_and_in_a_lane():
+def test_ddp_and_functional_collectives_work_in_background_task():
     def main(ctx: Context) -> object:
         lane_found: list[list[float]] = []
-        ctx.spawn(lambda: lane_found.append(by_all_means(ctx)), "lane").join()
-        return by_all_means(ctx), lane_found[0]
+        ctx.spawn(lambda: lane_found.append(run_ddp_and_functional_collectives(ctx)), "lane").join()
+        return run_ddp_and_functional_collectives(ctx), lane_found[0]
 
     expected = [3.0, 3.0, 0.0, 1.0]
     assert SimulatedEngine().run(main, CLUSTER, workers=2).results == [(expected, expected)] * 2
     assert not dist.is_initialized()
 
 
-def test_a_lane_knows_groups_by_name_that_its_rank_makes_and_leaves_later():
+def test_background_task_sees_later_group_changes():
     def main(ctx: Context) -> object:
         found: list[list[float]] = []
         asked, answered = ctx.queue(), ctx.queue()
@@ -241,19 +241,19 @@ def test_a_lane_knows_groups_by_name_that_its_rank_makes_and_leaves_later():
     assert not dist.is_initialized()
 
 
-def test_fused_attention_has_shapes_and_a_backward():
+def test_meta_flash_attention_has_correct_shapes_and_backward():
     """The shapes are those of the public function on real tensors; FLOP are counted in one operation each way."""
     q, k, v = (torch.empty(2, 3, 5, 8, device="meta", requires_grad=True) for _ in range(3))
-    seen = flash_attention_shapes(q, k, v, 0.0, True)
+    seen = meta_flash_attention(q, k, v, 0.0, True)
     real = torch.nn.functional.scaled_dot_product_attention(*(torch.randn(2, 3, 5, 8) for _ in range(3)))
     assert (seen.shape, seen.dtype) == (real.shape, real.dtype)
     with FlopCounterMode(display=False) as counted:
-        flash_attention_shapes(q, k, v, 0.0, True).sum().backward()
+        meta_flash_attention(q, k, v, 0.0, True).sum().backward()
     assert (q.grad.shape, k.grad.shape, v.grad.shape) == (q.shape, k.shape, v.shape)
     assert counted.get_total_flops() == (4 + 10) * 2 * 3 * 5 * 5 * 8
 
 
-def test_where_backward_is_known():
+def test_in_backward_is_true_in_hooks_but_not_final_callbacks():
     x = torch.ones(1, requires_grad=True)
     told: list[object] = []
 
@@ -267,26 +267,27 @@ def test_where_backward_is_known():
     assert not torch_compat.in_backward()
 
 
-def test_operations_that_are_made_of_others():
-    """A linear map is; what it comes to, and a view, are not."""
+def test_composite_ops_are_detected():
+    """`linear` is composite; `addmm`, which it lowers to, and views are not."""
     kinds = {
-        name: torch_compat.is_composed(f"aten::{name}") for name in ("linear", "conv2d", "addmm", "convolution", "t")
+        name: torch_compat.is_composite_op(f"aten::{name}")
+        for name in ("linear", "conv2d", "addmm", "convolution", "t")
     }
     assert kinds == {"linear": True, "conv2d": True, "addmm": False, "convolution": False, "t": False}
 
 
 def test_groups_count_their_collectives():
-    """An optimizer that exchanges is known by it."""
-    group = torch_compat.gloo_group(dist.HashStore(), 0, 1)
+    """The count is used to detect optimizers that communicate."""
+    group = torch_compat.make_gloo_group(dist.HashStore(), 0, 1)
     before = group._get_sequence_number_for_group()
     group.allreduce([torch.ones(1)]).wait()
     assert group._get_sequence_number_for_group() == before + 1
-    ours = Noting()
+    ours = RecordingGroup()
     ours.allreduce([torch.ones(1)])
     assert ours._get_sequence_number_for_group() == 1
 
 
-def test_modules_say_that_fsdp_shards_them():
+def test_fsdp_managed_modules_are_detected():
     def main(ctx):
         model = nn.Sequential(nn.Linear(2, 2))
         before = torch_compat.managed_by_fsdp(model[0])

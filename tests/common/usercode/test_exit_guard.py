@@ -1,8 +1,8 @@
-"""What a program that ends itself tells, in words."""
+"""Tests of how exit statuses are described."""
 
 import pytest
 
-from geartrain.common.usercode.exit_guard import exit_status
+from geartrain.common.usercode.exit_guard import describe_exit_status
 
 
 @pytest.mark.parametrize(
@@ -16,4 +16,4 @@ from geartrain.common.usercode.exit_guard import exit_status
     ],
 )
 def test_exit_status(code, told):
-    assert exit_status(code) == told
+    assert describe_exit_status(code) == told

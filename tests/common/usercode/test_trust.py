@@ -1,9 +1,9 @@
-"""Code runs when the user names it, and not when a file does."""
+"""Tests that code runs if the user names it, but not if only a data file does."""
 
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.usercode.trust import check_may_run, command_line, named_by_data, trusting
+from geartrain.common.usercode.trust import allow_command_line_files, check_may_run, named_by_data, trust_data_files
 from geartrain.models.tasks import get_task
 from geartrain.strategies import parse
 
@@ -36,40 +36,40 @@ def ran(path):
         ["compare", "--strategies", "../{name}/./mine.py:Mine,other.py:Other"],
     ],
 )
-def test_what_stands_on_the_command_line_runs(mine, words):
+def test_file_on_command_line_may_run(mine, words):
     words = [word.format(name=mine.parent.name) for word in words]
-    with command_line(words, print):
+    with allow_command_line_files(words, print):
         assert parse("mine.py:Mine").name == "mine"
     assert ran(mine)
 
 
 @pytest.mark.parametrize("words", [[], ["compare", "--task", "notmine.py:Task"], ["report", "mine.py"]])
-def test_what_data_names_does_not(mine, words):
-    with command_line(words, print):
+def test_file_not_on_command_line_is_blocked(mine, words):
+    with allow_command_line_files(words, print):
         for read in (parse, get_task):
             with pytest.raises(ConfigurationError, match=r"mine.py would be run because a file .* add --trust"):
                 read("mine.py:Mine")
     assert not ran(mine)
 
 
-def test_trust_is_told_first(mine):
+def test_trusted_file_is_announced_before_running(mine):
     told = []
 
     def tell(line):
         told.append((line, ran(mine)))
 
-    with command_line([], tell), trusting():
+    with allow_command_line_files([], tell), trust_data_files():
         parse("mine.py:Mine")
     assert told == [("runs mine.py, which a file names", False)]
-    with trusting(False), command_line([], tell), pytest.raises(ConfigurationError):
+    with trust_data_files(False), allow_command_line_files([], tell), pytest.raises(ConfigurationError):
         check_may_run("mine.py", mine)
 
 
-def test_a_program_names_what_it_likes_and_its_data_nothing(mine):
+def test_python_api_runs_any_file_unless_named_by_data(mine):
     with named_by_data():
         with pytest.raises(ConfigurationError):
             parse("mine.py:Mine")
         assert not ran(mine)
-    with command_line(["mine.py:Mine"], print), named_by_data():
+    with allow_command_line_files(["mine.py:Mine"], print), named_by_data():
         parse("mine.py:Mine")
     assert parse("mine.py:Mine").name == "mine"

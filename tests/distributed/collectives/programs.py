@@ -1,4 +1,4 @@
-"""Every collective of ours on tensors whose sums depend on their order, for ranks that are threads or processes."""
+"""Rank programs that run each point-to-point collective on order-sensitive inputs."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -6,14 +6,14 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from geartrain.distributed.collectives.registry import ALGORITHMS, collective
-from geartrain.training.core.buckets import even_cuts
+from geartrain.distributed.collectives.registry import ALGORITHMS, get_collective
+from geartrain.training.core.buckets import even_split_offsets
 from geartrain.training.core.context import Context
 
 
 @dataclass(frozen=True)
-class Case:
-    """One call. `per_node` lays ranks on nodes in order, so many on each; `integers` makes sums exact in any order."""
+class CollectiveCase:
+    """One collective call. `ranks_per_node` gives ranks per node, and `integers` makes sums exact."""
 
     kind: str
     name: str
@@ -32,8 +32,8 @@ class Case:
         return tuple(found[:size])
 
 
-def given(case: Case, rank: int) -> Tensor:
-    """What a rank begins with: `numel` elements, or what it gives to an all-gather of so many in all."""
+def make_input(case: CollectiveCase, rank: int) -> Tensor:
+    """Return a rank's input tensor of `case.numel` elements."""
     generator = torch.Generator().manual_seed(100 + rank)
     if case.integers:
         return torch.randint(-50, 50, (case.numel,), generator=generator).float()
@@ -41,18 +41,18 @@ def given(case: Case, rank: int) -> Tensor:
 
 
 def chunk(flat: Tensor, rank: int, size: int) -> Tensor:
-    begin, end = list(pairwise(even_cuts(flat.numel(), size)))[rank]
+    begin, end = list(pairwise(even_split_offsets(flat.numel(), size)))[rank]
     return flat[begin:end]
 
 
-def call(case: Case, ctx: Context) -> Tensor:
-    """Run one case; what this rank has in the end."""
-    function, size = collective(case.kind, case.name, case.nodes(ctx.num_workers)), ctx.num_workers
-    flat = given(case, ctx.rank)
+def run_case(case: CollectiveCase, ctx: Context) -> Tensor:
+    """Run one case and return this rank's result."""
+    function, size = get_collective(case.kind, case.name, case.nodes(ctx.num_workers)), ctx.num_workers
+    flat = make_input(case, ctx.rank)
     if case.kind == "reduce_scatter":
         output = torch.empty_like(chunk(flat, ctx.rank, size))
         function(output, flat, ctx.workers)
-        assert torch.equal(flat, given(case, ctx.rank)), "the input is only read"
+        assert torch.equal(flat, make_input(case, ctx.rank)), "the input is only read"
         return output
     if case.kind == "all_gather":
         output = torch.empty_like(flat)
@@ -66,10 +66,10 @@ def call(case: Case, ctx: Context) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Program:
-    """`main(ctx)`: all cases, each as a step, so that what it sends can be told from the log."""
+class CollectiveProgram:
+    """Runs each case as its own step, so that its traffic can be read from the log."""
 
-    cases: tuple[Case, ...]
+    cases: tuple[CollectiveCase, ...]
     late: int = -1
 
     def __call__(self, ctx: Context) -> list[Tensor]:
@@ -77,20 +77,20 @@ class Program:
         for number, case in enumerate(self.cases):
             ctx.clock.sleep(1e-6 + (1e-3 * (number % 3) if ctx.rank == self.late else 0.0))
             ctx.mark_step(number, "begin")
-            results.append(call(case, ctx))
+            results.append(run_case(case, ctx))
             ctx.mark_step(number, "end")
         return results
 
 
-def every_case(size: int, numels: tuple[int, ...], *, integers: bool = False) -> tuple[Case, ...]:
-    """Each algorithm at each length; roots at both ends, nodes equal and not."""
+def every_case(size: int, numels: tuple[int, ...], *, integers: bool = False) -> tuple[CollectiveCase, ...]:
+    """Return cases for every algorithm and length, with both end roots and even and uneven nodes."""
     cases = []
     for kind, names in ALGORITHMS.items():
         roots = dict.fromkeys((0, size - 1)) if kind in ("broadcast", "reduce") else (0,)
         for name in names:
             layouts = ((1,), (2,), (1, 2), (3, 1)) if name == "hierarchical" else ((),)
             cases += [
-                Case(kind, name, numel, root, layout, integers)
+                CollectiveCase(kind, name, numel, root, layout, integers)
                 for numel in numels
                 for root in roots
                 for layout in layouts

@@ -1,4 +1,4 @@
-"""What only the rings promise: the order of sums, and shares given wrongly."""
+"""Tests of the ring collectives' summation order and shard validation."""
 
 from itertools import pairwise
 
@@ -8,14 +8,14 @@ import torch
 from geartrain.distributed.collectives.ring import ring_all_gather, ring_all_reduce, ring_reduce_scatter
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.training.core.buckets import even_cuts
+from geartrain.training.core.buckets import even_split_offsets
 
 
 def run(main, workers):
     return SimulatedEngine().run(main, load_cluster("ethernet-10g"), workers=workers)
 
 
-def in_turn(inputs, part, first):
+def sum_in_ring_order(inputs, part, first):
     """The sum of a part over all ranks, beginning with rank `first`."""
     size = len(inputs)
     total = inputs[first % size][part]
@@ -25,10 +25,10 @@ def in_turn(inputs, part, first):
 
 
 @pytest.mark.parametrize("size", [3, 4])
-def test_chunks_are_summed_in_the_order_that_is_written_down(size):
+def test_chunks_are_summed_in_documented_order(size):
     def main(ctx):
         flat = torch.randn(11, generator=torch.Generator().manual_seed(ctx.rank))
-        given, cuts = flat.clone(), even_cuts(11, size)
+        given, cuts = flat.clone(), even_split_offsets(11, size)
         output = torch.empty(cuts[ctx.rank + 1] - cuts[ctx.rank])
         ring_reduce_scatter(output, flat, ctx.workers)
         ring_all_reduce(flat, ctx.workers)
@@ -36,14 +36,14 @@ def test_chunks_are_summed_in_the_order_that_is_written_down(size):
 
     results = run(main, size).results
     inputs = [given for given, _, _ in results]
-    for c, cut in enumerate(pairwise(even_cuts(11, size))):
-        assert torch.equal(results[0][1][slice(*cut)], in_turn(inputs, slice(*cut), c))
-        assert torch.equal(results[c][2], in_turn(inputs, slice(*cut), c + 1))
+    for c, cut in enumerate(pairwise(even_split_offsets(11, size))):
+        assert torch.equal(results[0][1][slice(*cut)], sum_in_ring_order(inputs, slice(*cut), c))
+        assert torch.equal(results[c][2], sum_in_ring_order(inputs, slice(*cut), c + 1))
 
 
-def test_a_gathered_shard_may_lie_in_its_place_already():
+def test_all_gather_accepts_shard_that_aliases_output():
     def main(ctx):
-        flat, cuts = torch.zeros(7), even_cuts(7, 3)
+        flat, cuts = torch.zeros(7), even_split_offsets(7, 3)
         own = flat[cuts[ctx.rank] : cuts[ctx.rank + 1]]
         own.fill_(ctx.rank + 1)
         ring_all_gather(flat, own, ctx.workers)
@@ -52,7 +52,7 @@ def test_a_gathered_shard_may_lie_in_its_place_already():
     assert run(main, 3).results == [[1.0, 1.0, 1.0, 2.0, 2.0, 3.0, 3.0]] * 3
 
 
-def test_a_share_of_the_wrong_length_is_refused():
+def test_wrong_shard_length_raises():
     def scatter(ctx):
         ring_reduce_scatter(torch.zeros(3), torch.zeros(7), ctx.workers)
 

@@ -1,4 +1,4 @@
-"""Sums in a fixed order, and shards that lose nothing."""
+"""Tests of fixed-order summation and shard assignment."""
 
 import pytest
 import torch
@@ -9,7 +9,7 @@ from geartrain.distributed.exchange.sharded_optimizer import add_in_order, assig
 
 
 @pytest.mark.parametrize("into", [0, 1, 2, 3])
-def test_the_order_is_the_same_whoever_sums(into):
+def test_summation_order_is_independent_of_destination(into):
     parts = [torch.tensor([value]) for value in (1e8, 1.0, -1e8, 1.0)]  # any other order gives another sum
     expected = ((parts[0] + parts[1]) + parts[2]) + parts[3]
     add_in_order(parts, into)
@@ -17,7 +17,7 @@ def test_the_order_is_the_same_whoever_sums(into):
 
 
 @given(st.lists(st.integers(0, 50), min_size=1), st.integers(1, 8))
-def test_shards_hold_everything_once(numels, count):
+def test_shards_cover_each_element_once(numels, count):
     assert sum(shard_sizes(numels, count, "even")) == sum(shard_sizes(numels, count, "tensors")) == sum(numels)
     dealt = assign_tensors(len(numels), count)
     assert sorted(index for shard in dealt for index in shard) == list(range(len(numels)))

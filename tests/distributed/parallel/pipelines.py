@@ -1,4 +1,4 @@
-"""A chain of layers deep enough for pipelines, and ways to run it."""
+"""Small tasks with enough blocks to test pipeline parallelism."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -7,13 +7,13 @@ from itertools import pairwise
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.data import DealtBatches
+from geartrain.models.tasks.data import ShardedBatches
 from geartrain.training.core.worker import Batch, Batches, Task
 
 
 @dataclass(frozen=True)
-class Deep(Task):
-    """A tanh network of `depth` parts fits a curve, in float64, with Adam."""
+class DeepMLPTask(Task):
+    """Fits a curve with a tanh network of `depth` blocks, in float64 with Adam."""
 
     name = "deep"
     source = "made for tests"
@@ -44,14 +44,14 @@ class Deep(Task):
         targets = torch.stack([inputs.prod(1), inputs.sum(1).sin()], 1)
         if self.poison is not None:
             targets[self.poison] = float("inf")
-        return DealtBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
-    def cuts(self) -> Sequence[str]:
+    def split_points(self) -> Sequence[str]:
         return tuple(str(index) for index in range(self.depth))
 
 
-class Paired(Deep):
-    """Two linear maps in each part, which neighbours can share."""
+class PairedLinearTask(DeepMLPTask):
+    """Task with two linear layers per block, for tensor parallelism."""
 
     def model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
@@ -61,8 +61,8 @@ class Paired(Deep):
             return nn.Sequential(*(nn.Sequential(*pair) for pair in pairs)).double()
 
 
-class Written(nn.Module):
-    """Blocks with something between them, so that they are no chain."""
+class NonSequentialModel(nn.Module):
+    """Model with operations between its blocks."""
 
     def __init__(self, blocks: Iterable[nn.Module]) -> None:
         super().__init__()
@@ -74,22 +74,22 @@ class Written(nn.Module):
         return x
 
 
-class Tied(Deep):
-    """The last map has the weights of the first one, as scores have that are the embedding; give width=3."""
+class TiedWeightsTask(DeepMLPTask):
+    """Task whose first and last linear layers share a weight. Requires `width=3`."""
 
     def model(self, seed: int) -> nn.Module:
         model = super().model(seed)
         first, last = model[0][0], nn.Linear(3, 3, bias=False)  # type: ignore[index]
         last.weight = first.weight
-        return Written([*[*model][:-1], last])
+        return NonSequentialModel([*[*model][:-1], last])
 
-    def cuts(self) -> None:
+    def split_points(self) -> None:
         return None
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.mse_loss(model(batch.inputs)[:, :2], batch.targets)
 
 
-def poisoned(task: Deep, sample: int) -> Deep:
-    """The same with one target that makes the loss infinite."""
+def with_infinite_target(task: DeepMLPTask, sample: int) -> DeepMLPTask:
+    """Return `task` with one target that makes the loss infinite."""
     return replace(task, poison=sample)

@@ -1,17 +1,17 @@
-"""Megatron-LM as it is predicted: extents, bytes and memory by hand, what is refused, and measured steps on B200."""
+"""Checks the Megatron-LM cost model against hand calculations and measured B200 steps."""
 
 import statistics
 
 import pytest
 
-from geartrain.analysis.validation.grid import FOLDER
+from geartrain.analysis.validation.grid import STUDIES_DIR
 from geartrain.analysis.validation.published import load_figures
-from geartrain.analysis.validation.quantities import memory, step_time, workload_of
+from geartrain.analysis.validation.quantities import memory, step_time, synthetic_workload
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.models import get_workload
 from geartrain.perf.cluster import Placement, load_cluster
-from geartrain.perf.compute.compute import Constant
-from geartrain.perf.workload.decoder import decoder
+from geartrain.perf.compute.compute import ConstantCompute
+from geartrain.perf.workload.decoder import infer_decoder_dims
 from geartrain.strategies import parse
 
 WORKLOAD = "llama-7b:seq_len=128,num_layers=2,dtype=bf16_mixed,attention=fused"
@@ -19,25 +19,31 @@ WORKLOAD = "llama-7b:seq_len=128,num_layers=2,dtype=bf16_mixed,attention=fused"
 
 def cost(text, ranks=8, batch=16, workload=WORKLOAD):
     place = Placement(load_cluster("dgx-b200"), ranks)
-    return parse(text).cost(get_workload(workload), place, batch, Constant(1e-3))
+    return parse(text).cost(get_workload(workload), place, batch, ConstantCompute(1e-3))
 
 
-def test_extents_are_read_off_the_workload():
-    found = decoder(get_workload(WORKLOAD))
-    assert (found.tokens, found.width, found.queries, found.keys, found.head) == (128, 4096, 4096, 4096, 128)
-    assert (found.inner, found.depth, found.vocabulary) == (11_008, 2, 32_000)
+def test_model_dimensions_are_read_from_workload():
+    found = infer_decoder_dims(get_workload(WORKLOAD))
+    assert (found.seq_len, found.hidden_size, found.q_size, found.kv_size, found.head_dim) == (
+        128,
+        4096,
+        4096,
+        4096,
+        128,
+    )
+    assert (found.intermediate_size, found.num_layers, found.vocab_size) == (11_008, 2, 32_000)
     with pytest.raises(ConfigurationError, match="figure is no transformer like Llama"):
-        decoder(workload_of({"parameters": 10}))
+        infer_decoder_dims(synthetic_workload({"parameters": 10}))
 
 
-def test_neighbours_exchange_the_vectors_of_all_tokens_ten_times_for_a_block():
-    """Beside them at the ends: a sum and a gather for the embedding, two gathers and a sum for the scores."""
+def test_tp_ranks_exchange_hidden_states_ten_times_per_block():
+    """The embedding adds a reduce-scatter and an all-gather, and the LM head adds one and two."""
     found = cost("megatron:tp=8", batch=3)
     assert found.sent[0].nbytes == pytest.approx(3 * (10 * 2 + 5) * 7 / 8 * (128 * 4096 * 2))
     assert found.bubble == 0 < found.exposed_communication
 
 
-def test_copies_share_the_optimizers_state():
+def test_optimizer_state_is_sharded_over_dp_replicas():
     states = {"parameters": 2, "gradients": 4, "optimizer": 12}
     for text, copies in (("megatron", 8), ("megatron:tp=2", 4), ("megatron:tp=8", 1)):
         found = cost(text).memory
@@ -46,7 +52,7 @@ def test_copies_share_the_optimizers_state():
         assert found["optimizer"] == pytest.approx(states["optimizer"] * per_byte / copies, abs=12)
 
 
-def test_stages_wait_for_the_first_and_the_last_micro_batch():
+def test_bubble_is_independent_of_microbatch_count():
     few, many = (cost("megatron:pp=2", batch=batch) for batch in (4, 32))
     assert few.bubble > 0
     assert many.bubble == pytest.approx(few.bubble)
@@ -66,21 +72,21 @@ def test_stages_wait_for_the_first_and_the_last_micro_batch():
         ("megatron", {"workload": "llama-7b:seq_len=128,num_layers=2"}, "give --workload NAME:dtype=bf16_mixed"),
     ],
 )
-def test_what_does_not_fit_is_refused(text, given, problem):
+def test_invalid_layout_raises(text, given, problem):
     with pytest.raises(StrategyError, match=problem):
         cost(text, **given)
 
 
-def test_it_is_not_run():
+def test_bind_raises_for_prediction_only_strategy():
     with pytest.raises(StrategyError, match="neither run nor simulated here"):
         parse("megatron").bind(None, None)
 
 
 @pytest.mark.slow
-def test_measured_steps_on_b200():
+def test_predictions_match_b200_measurements():
     """Steps within 4 % in the median and 10 % at worst, memory within 2 %, in one go."""
     errors = {step_time: [], memory: []}
-    for figure in load_figures(FOLDER / "llm-on-b200.toml").figure:
+    for figure in load_figures(STUDIES_DIR / "llm-on-b200.toml").figure:
         quantity = memory if figure.predict.endswith(":memory") else step_time
         errors[quantity].append(abs(quantity(**figure.args) / figure.published - 1))
     assert [len(found) for found in errors.values()] == [8, 4]

@@ -1,21 +1,33 @@
-"""Tables: their shape, what the check refuses, words and back."""
+"""Tests of building, validating and parsing pipeline schedule tables."""
 
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.schedules import Block, ScheduleTable, from_words, gpipe, interleaved, one_f_one_b
-from geartrain.distributed.parallel.uneven.list_scheduling import Channel, Times, list_order, replay
+from geartrain.distributed.parallel.schedules import (
+    ScheduleOp,
+    ScheduleTable,
+    gpipe,
+    interleaved,
+    one_f_one_b,
+    parse_schedule,
+)
+from geartrain.distributed.parallel.uneven.list_scheduling import (
+    ChannelTimes,
+    MicrobatchTimes,
+    list_schedule,
+    time_schedule,
+)
 
 TABLES = [gpipe(3, 5), one_f_one_b(4, 3), one_f_one_b(3, 8), interleaved(2, 3, 4), interleaved(4, 2, 8)]
 
 
-@pytest.mark.parametrize("table", TABLES, ids=lambda table: f"{len(table.rows)}-{table.num_pieces}")
-def test_makers_place_every_block_once_in_an_order_that_can_be_run(table):
+@pytest.mark.parametrize("table", TABLES, ids=lambda table: f"{len(table.rows)}-{table.num_chunks}")
+def test_built_in_schedules_are_complete_and_deadlock_free(table):
     table.check()
-    assert sum(map(len, table.rows)) == 2 * table.num_pieces * table.num_micro_batches
+    assert sum(map(len, table.rows)) == 2 * table.num_chunks * table.num_microbatches
 
 
-def test_1f1b_holds_as_many_micro_batches_as_there_are_stages_after_it():
+def test_1f1b_in_flight_microbatches_equal_remaining_stages():
     for stage, row in enumerate(one_f_one_b(4, 8).rows):
         held = most = 0
         for block in row:
@@ -24,47 +36,53 @@ def test_1f1b_holds_as_many_micro_batches_as_there_are_stages_after_it():
         assert most == 4 - stage
 
 
-def uniform(stages, chunks=1):
-    """Stages of one second forward and two back, in `chunks` pieces, on a network that takes no time."""
+def uniform_times(stages, chunks=1):
+    """Return times of 1 s forward and 2 s backward per stage, with instant transfers."""
     pieces = stages * chunks
     forward, backward = (1 / chunks,) * pieces, (2 / chunks,) * pieces
-    return Times(forward=forward, backward=backward, channels=(Channel(),) * (pieces - 1), sums=(0.0,) * stages)
+    return MicrobatchTimes(
+        forward=forward, backward=backward, channels=(ChannelTimes(),) * (pieces - 1), all_reduce_times=(0.0,) * stages
+    )
 
 
-def test_bubbles_of_the_three_schedules():
+def test_pipeline_bubbles_match_formulas():
     """M + N - 1 times a micro-batch; interleaving divides the N - 1 by the number of chunks."""
-    assert replay(gpipe(4, 8), uniform(4)).total == replay(one_f_one_b(4, 8), uniform(4)).total == (8 + 3) * 3
-    assert replay(interleaved(4, 2, 8), uniform(4, chunks=2)).total == 8 * 3 + 3 * 3 / 2
+    assert (
+        time_schedule(gpipe(4, 8), uniform_times(4)).total
+        == time_schedule(one_f_one_b(4, 8), uniform_times(4)).total
+        == (8 + 3) * 3
+    )
+    assert time_schedule(interleaved(4, 2, 8), uniform_times(4, chunks=2)).total == 8 * 3 + 3 * 3 / 2
 
 
-def test_a_row_that_lacks_a_block_or_has_another_stages_is_refused():
+def test_missing_or_misplaced_op_raises():
     rows = gpipe(2, 2).rows
     with pytest.raises(StrategyError, match=r"stage 1 must compute each of its blocks once; look at B1\.1"):
         ScheduleTable((rows[0], rows[1][:-1]), 2, 2).check()
     with pytest.raises(StrategyError, match="stage 0 computes a block twice"):
         ScheduleTable((rows[0] + rows[0][:1], rows[1]), 2, 2).check()
     with pytest.raises(StrategyError, match=r"look at F1\.0"):
-        ScheduleTable(((*rows[0], Block("F", 1, 0)), rows[1]), 2, 2).check()
+        ScheduleTable(((*rows[0], ScheduleOp("F", 1, 0)), rows[1]), 2, 2).check()
 
 
-def test_an_order_in_which_all_wait_is_refused():
-    forward = [Block("F", 0, 0), Block("B", 0, 0), Block("F", 0, 1), Block("B", 0, 1)]
-    last = [Block("F", 1, 1), Block("B", 1, 1), Block("F", 1, 0), Block("B", 1, 0)]
+def test_deadlocking_schedule_raises():
+    forward = [ScheduleOp("F", 0, 0), ScheduleOp("B", 0, 0), ScheduleOp("F", 0, 1), ScheduleOp("B", 0, 1)]
+    last = [ScheduleOp("F", 1, 1), ScheduleOp("B", 1, 1), ScheduleOp("F", 1, 0), ScheduleOp("B", 1, 0)]
     stuck = ScheduleTable((tuple(forward), tuple(last)), 2, 2)
     with pytest.raises(StrategyError, match=r"at B0\.0, which needs B1\.0; stage 1 at F1\.1, which needs F0\.1"):
         stuck.check()
     with pytest.raises(StrategyError, match="cannot be run"):
-        replay(stuck, uniform(2))
+        time_schedule(stuck, uniform_times(2))
 
 
-def test_interleaved_takes_micro_batches_by_the_number_of_stages():
+def test_interleaved_requires_microbatches_divisible_by_stages():
     with pytest.raises(StrategyError, match="give num_microbatches=6"):
         interleaved(3, 2, 4)
 
 
 @pytest.mark.parametrize("stages", [1, 2, 4])
-def test_words_read_back_to_the_order_that_was_found(stages):
-    table = list_order(uniform(stages), 5).table
-    assert from_words(table.words, 5) == table
+def test_compact_string_round_trips(stages):
+    table = list_schedule(uniform_times(stages), 5).table
+    assert parse_schedule(table.compact_string, 5) == table
     with pytest.raises(StrategyError, match="is not an order of blocks"):
-        from_words("F2X", 2)
+        parse_schedule("F2X", 2)

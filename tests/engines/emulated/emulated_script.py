@@ -1,4 +1,4 @@
-"""As a user writes it for torchrun."""
+"""A minimal user script for torchrun."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""Programs for emulated ranks: they must be found by name in another process."""
+"""Test programs for emulated ranks, defined at module level so that they can be pickled."""
 
 import time
 
@@ -11,8 +11,8 @@ from geartrain.training.core.context import Context
 SIZE = 10_000_000
 
 
-def all_reduces(ctx: Context) -> list[float]:
-    """Seconds of all-reduces of 10 MB."""
+def time_all_reduces(ctx: Context) -> list[float]:
+    """Return the durations of 10 MB all-reduces, in seconds."""
     tensor, took = torch.ones(SIZE // 4), []
     for step in range(4):
         dist.barrier(ctx.workers)
@@ -24,8 +24,8 @@ def all_reduces(ctx: Context) -> list[float]:
     return took
 
 
-def computes(ctx: Context) -> list[float]:
-    """Three steps of four operations and an all-reduce; then one that computes for nothing."""
+def time_compute_steps(ctx: Context) -> list[float]:
+    """Time three steps of four operators and an all-reduce, then one uncharged step."""
     took, one = [], torch.ones(8)
     for step in range(4):
         dist.barrier(ctx.workers)
@@ -44,8 +44,8 @@ def computes(ctx: Context) -> list[float]:
     return took
 
 
-def through_events(ctx: Context) -> list[tuple[float, float, float]]:
-    """For two seconds: when a step began, and seconds that 8 ms of a device and an all-reduce of 1 MB took."""
+def time_steps_with_faults(ctx: Context) -> list[tuple[float, float, float]]:
+    """Run for two seconds. Return each step's start and the times of 8 ms compute and a 1 MB all-reduce."""
     tensor, one, told = torch.ones(250_000), torch.ones(8), []
     while not told or told[-1][0] < 2.0:
         dist.barrier(ctx.workers)
@@ -62,8 +62,8 @@ def through_events(ctx: Context) -> list[tuple[float, float, float]]:
     return told
 
 
-def in_a_lane(ctx: Context) -> float:
-    """A lane's work takes its time, too."""
+def time_background_task(ctx: Context) -> float:
+    """Return the seconds that a background task's computation takes."""
     queue = ctx.queue()
 
     def work() -> None:
@@ -78,7 +78,7 @@ def in_a_lane(ctx: Context) -> float:
     return ctx.clock.now() - begun
 
 
-def to_the_server(ctx: Context) -> float:
+def send_to_server(ctx: Context) -> float:
     """Each worker sends 2 MB to the service, which is the last rank."""
     tensor = torch.ones(500_000)
     if ctx.role == "worker":

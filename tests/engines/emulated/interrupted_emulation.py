@@ -1,12 +1,12 @@
-"""A program of its own: runs emulated ranks until it gets Ctrl-C, then prints what came back."""
+"""Runs emulated ranks until Ctrl-C, then prints a summary of the partial record."""
 
 from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.perf.cluster import ServicePlace, Star, Wire
+from geartrain.perf.cluster import LinkSpec, ServicePlacement, Star
 from tests.engines import programs
-from tests.engines.emulated.possible import cluster
+from tests.engines.emulated.support import cluster
 
 if __name__ == "__main__":
-    star = cluster(Star(link=Wire(bandwidth="100 Mbit/s", latency="50 us")))
-    record = EmulatedEngine().run(programs.long_run, star, workers=2, services=[ServicePlace("server")])
+    star = cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="50 us")))
+    record = EmulatedEngine().run(programs.long_run, star, workers=2, services=[ServicePlacement("server")])
     steps = [len(log.steps) for log in record.logs]
     print(record.interrupted, min(steps) > 0, [log.role for log in record.logs], record.engine)

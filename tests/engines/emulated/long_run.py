@@ -1,4 +1,4 @@
-"""A program that emulates until it is ended; prints its run and its station."""
+"""Prints its run ID and supervisor PID, then runs an emulation until it is killed."""
 
 import json
 import sys
@@ -6,19 +6,19 @@ from functools import partial
 from pathlib import Path
 from pickle import dumps
 
-from geartrain.engines.emulated.client import Station
-from geartrain.engines.emulated.messages import Child
+from geartrain.engines.emulated.client import SupervisorClient
+from geartrain.engines.emulated.messages import ChildSpec
 from tests.engines.emulated import programs
 from tests.engines.launch.test_cleanup import PLAN
 
 
 def main(folder: Path, orphan: bool) -> None:
-    station = Station()
-    network = station.network(PLAN)
-    print(json.dumps({"run": station.run, "station": station._process.pid}), flush=True)
-    children = [Child(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]
+    station = SupervisorClient()
+    network = station.get_network(PLAN)
+    print(json.dumps({"run": station.run_id, "station": station._process.pid}), flush=True)
+    children = [ChildSpec(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]
     if orphan:
-        children.append(Child(0, {}, dumps(partial(programs.leave_somebody_behind, str(folder / "pid")))))
+        children.append(ChildSpec(0, {}, dumps(partial(programs.spawn_orphan, str(folder / "pid")))))
     station.run_children(network, children, [1, 2], 5.0)
 
 

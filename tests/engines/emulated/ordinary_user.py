@@ -1,4 +1,4 @@
-"""A run in a process without privileges; prints what came of it."""
+"""Runs an emulation as an unprivileged user and prints the results."""
 
 import json
 import sys
@@ -6,24 +6,24 @@ from functools import partial
 from pathlib import Path
 from pickle import dumps
 
-from geartrain.engines.emulated.client import Station
-from geartrain.engines.emulated.messages import Child
-from geartrain.engines.emulated.plan import make_plan
-from geartrain.perf.cluster import Placement, Star, Wire
+from geartrain.engines.emulated.client import SupervisorClient
+from geartrain.engines.emulated.messages import ChildSpec
+from geartrain.engines.emulated.network_plan import make_network_plan
+from geartrain.perf.cluster import LinkSpec, Placement, Star
 from tests.engines.emulated import programs
-from tests.engines.emulated.possible import cluster
-from tests.engines.emulated.test_network import stream
+from tests.engines.emulated.support import cluster
+from tests.engines.emulated.test_network import measure_stream
 
 
 def main(folder: Path) -> None:
-    station = Station()
-    plan = make_plan(Placement(cluster(Star(link=Wire(bandwidth="100 Mbit/s", latency="2 ms"))), 2))
-    network = station.network(plan)
-    rate, _ = stream(station, network, 0, 1, 8_000_000, folder, 12.5e6)
+    station = SupervisorClient()
+    plan = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="2 ms"))), 2))
+    network = station.get_network(plan)
+    rate, _ = measure_stream(station, network, 0, 1, 8_000_000, folder, 12.5e6)
     who = folder / "who.json"
-    station.run_children(network, [Child(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
+    station.run_children(network, [ChildSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
     station.close()
-    told = {"right": station.right, "rate": rate, "delay_by": network.info.delay_by}
+    told = {"right": station.privilege, "rate": rate, "delay_by": network.info.delay_method}
     print(json.dumps(told | json.loads(who.read_text())))
 
 

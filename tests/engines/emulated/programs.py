@@ -1,4 +1,4 @@
-"""What processes in emulated networks do in tests: they must be found by name in another process."""
+"""Test functions to run in emulated networks, defined at module level so that they can be pickled."""
 
 import json
 import os
@@ -7,17 +7,17 @@ import time
 from pathlib import Path
 
 PORT = 7000
-PIECE = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 def receive(address: str, size: int, result: str, port: int = PORT) -> None:
-    """Write the payload rate of one stream, its first fifth left out: buckets were full, and TCP began slowly."""
+    """Write the goodput of one stream, excluding the first fifth (initial burst and TCP slow start)."""
     with socket.create_server((address, port)) as server:
         Path(result).with_suffix(".there").touch()
         connection, _ = server.accept()
     got, begun, at = 0, 0.0, 0
     with connection:
-        while data := connection.recv(PIECE):
+        while data := connection.recv(CHUNK_BYTES):
             got += len(data)
             if not begun and got >= size // 5:
                 begun, at = time.monotonic(), got
@@ -36,8 +36,8 @@ def exit_with(status: int, after: float = 0.0) -> None:
     os._exit(status)
 
 
-def leave_somebody_behind(pids: str) -> None:
-    """A process in a session of its own, which nobody waits for."""
+def spawn_orphan(pids: str) -> None:
+    """Fork a detached process that is never waited for."""
     pid = os.fork()
     if pid == 0:
         os.setsid()

@@ -1,4 +1,4 @@
-"""Ranks on emulated networks: the same programs and the same ends as on the real engine, at the rates of the wires."""
+"""Tests that emulated ranks behave as on the real engine, at the configured link bandwidths."""
 
 import os
 import signal
@@ -11,40 +11,42 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.engines.emulated.engine import EmulatedEngine, emulate_script
-from geartrain.perf.cluster import NodeOverride, PlannedEvent, ServicePlace, Star, TwoLevel, Wire
+from geartrain.perf.cluster import InjectedFault, LinkSpec, NodeOverride, ServicePlacement, Star, TwoLevel
 from geartrain.perf.cluster.overrides import Overrides
-from geartrain.perf.compute.compute import Constant
+from geartrain.perf.compute.compute import ConstantCompute
 from tests.engines import programs
 from tests.engines.emulated import engine_programs
-from tests.engines.emulated.possible import cluster, stand
+from tests.engines.emulated.support import cluster, live_resources
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
-STAR = cluster(Star(link=Wire(bandwidth="400 Mbit/s", latency="50 us", mtu="1500 B")))
-INSIDE = TwoLevel(link=Wire(bandwidth="50 Mbit/s", latency="0 s"), intra_node=Wire(bandwidth="1 Gbit/s", latency="0 s"))
+STAR = cluster(Star(link=LinkSpec(bandwidth="400 Mbit/s", latency="50 us", mtu="1500 B")))
+INTRA_NODE_TOPOLOGY = TwoLevel(
+    link=LinkSpec(bandwidth="50 Mbit/s", latency="0 s"), intra_node=LinkSpec(bandwidth="1 Gbit/s", latency="0 s")
+)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def nothing_left():
-    before = stand()
+    before = live_resources()
     yield
     EmulatedEngine().close()
     end = time.monotonic() + 5
-    while stand() != before and time.monotonic() < end:
+    while live_resources() != before and time.monotonic() < end:
         time.sleep(0.1)
-    assert stand() == before
+    assert live_resources() == before
 
 
 def event(at, node, does):
-    return PlannedEvent(at=at, node=node, action=does)
+    return InjectedFault(at=at, node=node, action=does)
 
 
 def run(main, workers=2, services=(), on=STAR, **options):
     return EmulatedEngine(**options).run(main, on, workers=workers, services=services, seed=1)
 
 
-def test_worlds_and_results_are_those_of_the_real_engine():
-    record = run(programs.worlds, 2, [ServicePlace("server")])
+def test_groups_and_results_match_real_engine():
+    record = run(programs.worlds, 2, [ServicePlacement("server")])
     assert record.results == [
         (2, 3, 3, [2.0], "worker"),
         (2, 3, 3, [1.0], "worker"),
@@ -62,10 +64,10 @@ def test_programs_of_the_real_engine_run(program):
     assert all(result is not None for result in run(program).results)
 
 
-def test_an_all_reduce_takes_what_its_closed_form_says():
-    record = run(engine_programs.all_reduces, 4)
+def test_all_reduce_time_matches_analytical_model():
+    record = run(engine_programs.time_all_reduces, 4)
     wanted = 1.5 * engine_programs.SIZE / STAR.topology.link.goodput
-    # A busy host makes some of them slower, none faster than the burst of a bucket allows; the best is looked at.
+    # Use the fastest: a busy host slows some down, and only the token bucket's burst speeds any up.
     best = min(max(times) for times in zip(*record.results, strict=True))
     assert wanted * 0.97 <= best <= wanted * 1.25, f"{best / wanted - 1:+.1%} against the analytical model"
     # Four steps, and barriers; with headers, as the kernel counts.
@@ -73,14 +75,14 @@ def test_an_all_reduce_takes_what_its_closed_form_says():
     for link in ("node-0.up", "node-3.down"):
         assert record.link_bytes[link] == pytest.approx(sent, rel=0.02)
     step = record.logs[2].steps[0].values
-    # A rank is done when it has got everything; the last that it sent may still wait for its wire then.
+    # A rank finishes once it has received everything; its last sends may still be queued.
     assert step["wire_received"] == pytest.approx(1.5 * engine_programs.SIZE, rel=0.02)
     assert step["wire_sent"] == pytest.approx(1.5 * engine_programs.SIZE, rel=0.1)
 
 
-def test_devices_are_slept_for_at_their_speed():
+def test_sleep_time_scales_with_device_speed():
     half = cluster(STAR.topology, overrides=Overrides(nodes=(NodeOverride(node=1, speed=0.5),)))
-    record = run(engine_programs.computes, on=half, compute=Constant(0.02))
+    record = run(engine_programs.time_compute_steps, on=half, compute=ConstantCompute(0.02))
     for rank, took in enumerate(record.results):
         charged = 0.08 * (rank + 1)  # four operations of 20 ms, on the second node at half speed
         assert all(charged * 0.99 <= seconds <= charged + 0.1 for seconds in took[:3])
@@ -91,14 +93,14 @@ def test_devices_are_slept_for_at_their_speed():
     assert told["sleeping_late"] >= 0 and told["computing_late"] >= 0
 
 
-def test_planned_events_slow_devices_and_cut_wires():
+def test_injected_faults_slow_devices_and_cut_links():
     planned = (
         event(0.5, 1, "slows to 0.1 for 500 ms"),
-        PlannedEvent(at=1.0, link=0, action="bandwidth 40 Mbit/s for 500 ms"),
-        PlannedEvent(at=1.7, link=1, action="down for 250 ms"),
+        InjectedFault(at=1.0, link=0, action="bandwidth 40 Mbit/s for 500 ms"),
+        InjectedFault(at=1.7, link=1, action="down for 250 ms"),
     )
     on = STAR.model_copy(update={"events": planned})
-    record = run(engine_programs.through_events, on=on, compute=Constant(0.008))
+    record = run(engine_programs.time_steps_with_faults, on=on, compute=ConstantCompute(0.008))
     assert [incident.what.split()[0] for incident in record.incidents] == ["slows", "bandwidth", "down"]
     first, second = record.results
     slow = [took for begun, took, _ in second if 0.5 < begun < 0.9]
@@ -109,22 +111,24 @@ def test_planned_events_slow_devices_and_cut_wires():
     assert max(took for begun, _, took in first if begun > 1.4) >= 0.2, "nothing gets through while the link is down"
 
 
-def test_a_lane_computes_on_its_own_account():
-    (took,) = run(engine_programs.in_a_lane, 1, compute=Constant(0.02)).results
+def test_background_task_takes_device_time():
+    (took,) = run(engine_programs.time_background_task, 1, compute=ConstantCompute(0.02)).results
     assert 0.09 <= took <= 0.3  # making the tensor is an operation, too
 
 
-def test_a_service_at_the_switch_gets_from_all_at_once():
-    record = run(engine_programs.to_the_server, 2, [ServicePlace("server", "switch")])
+def test_switch_service_receives_from_all_in_parallel():
+    record = run(engine_programs.send_to_server, 2, [ServicePlacement("server", "switch")])
     assert record.results[2] < 0.5
     assert set(record.link_bytes) == {"node-0.up", "node-0.down", "node-1.up", "node-1.down"}
     assert record.link_bytes["node-1.up"] == pytest.approx(2_000_000 * 1514 / 1448, rel=0.02)
 
 
-def test_ranks_of_one_node_talk_over_its_inner_wires():
-    record = run(engine_programs.to_the_server, 1, [ServicePlace("server")], on=cluster(INSIDE, devices=2))
+def test_ranks_on_one_node_use_intra_node_links():
+    record = run(
+        engine_programs.send_to_server, 1, [ServicePlacement("server")], on=cluster(INTRA_NODE_TOPOLOGY, devices=2)
+    )
     assert "node-0.0.out" not in record.link_bytes, "the service has a node of its own"
-    record = run(programs.collectives, 2, on=cluster(INSIDE, devices=2))
+    record = run(programs.collectives, 2, on=cluster(INTRA_NODE_TOPOLOGY, devices=2))
     assert record.link_bytes["node-0.0.out"] > 0
     assert "node-0.up" not in record.link_bytes
 
@@ -140,20 +144,20 @@ def test_ranks_of_one_node_talk_over_its_inner_wires():
 def test_the_failed_rank_is_named(how, says):
     begun = time.monotonic()
     with pytest.raises(RankFailed, match=says) as caught:
-        run(programs.Fails(how), services=[ServicePlace("server")])
+        run(programs.FailingProgram(how), services=[ServicePlacement("server")])
     assert time.monotonic() - begun < 15
     assert (caught.value.rank, caught.value.step) == (1, 3)
     assert caught.value.record.engine == "emulated"
 
 
-def test_a_standstill_is_ended_and_told():
+def test_deadlock_is_aborted_and_reported():
     with pytest.raises(RankFailed, match=r"rank 1 .worker. ended while others wait(.*\n)+.*waits in all_reduce"):
-        run(programs.returns_early, patience=2.0)
+        run(programs.returns_early, timeout=2.0)
 
 
 @pytest.mark.parametrize("target", [pytest.param("program", marks=pytest.mark.slow), "terminal"])
-def test_ctrl_c_gives_the_record_so_far(target):
-    before = stand()
+def test_ctrl_c_returns_partial_record(target):
+    before = live_resources()
     command = [sys.executable, "-m", "tests.engines.emulated.interrupted_emulation"]
     with subprocess.Popen(
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
@@ -168,9 +172,9 @@ def test_ctrl_c_gives_the_record_so_far(target):
     assert out == "SIGINT True ['worker', 'worker', 'server'] emulated\n", err
     assert err == ""
     end = time.monotonic() + 5
-    while stand() != before and time.monotonic() < end:
+    while live_resources() != before and time.monotonic() < end:
         time.sleep(0.1)
-    assert stand() == before
+    assert live_resources() == before
 
 
 def test_a_script_sees_a_node_per_namespace(capfd):
@@ -182,17 +186,17 @@ def test_a_script_sees_a_node_per_namespace(capfd):
 
 
 @pytest.mark.parametrize("how", [None, "SIGKILL"])
-def test_a_torchrun_on_each_node_does_the_same(how):
-    """By torchrun's own rendezvous over the emulated wires; every rank is a program of its own."""
+def test_torchrun_start_behaves_like_fork(how):
+    """Each rank is a new interpreter, and torchrun's rendezvous uses the emulated links."""
     if how is None:
-        record = run(programs.worlds, 2, [ServicePlace("server")], start="torchrun")
+        record = run(programs.worlds, 2, [ServicePlacement("server")], start="torchrun")
         assert [result[:2] for result in record.results] == [(2, 3), (2, 3), (None, 3)]
         return
     with pytest.raises(RankFailed, match=r"rank 1 \(worker\) was killed by SIGKILL in step 3"):
-        run(programs.Fails(how), start="torchrun")
+        run(programs.FailingProgram(how), start="torchrun")
 
 
-def test_eight_nodes_start_in_seconds_once_the_network_stands():
+def test_eight_nodes_start_quickly_on_cached_network():
     run(programs.streams, 8)
     begun = time.monotonic()
     run(programs.streams, 8)
@@ -210,11 +214,11 @@ def test_eight_nodes_start_in_seconds_once_the_network_stands():
         ),
         ({}, STAR.model_copy(update={"events": (event(0.5, 0, "slows to 0.1"),)}), r"\(events\).*give a compute model"),
         ({}, STAR.model_copy(update={"events": (event(0.5, 0, "dies"),)}), '"dies", which engine emulated does not'),
-        ({}, cluster(Star(link=Wire(bandwidth="100 Gbit/s", latency="0 s"))), "builds links of"),
-        ({"start": "torchrun"}, cluster(INSIDE, devices=2), "a node of its own"),
+        ({}, cluster(Star(link=LinkSpec(bandwidth="100 Gbit/s", latency="0 s"))), "builds links of"),
+        ({"start": "torchrun"}, cluster(INTRA_NODE_TOPOLOGY, devices=2), "a node of its own"),
     ],
 )
-def test_what_cannot_be_honoured_is_refused(options, on, says):
+def test_unsupported_configuration_raises(options, on, says):
     with pytest.raises(ConfigurationError, match=says):
         start = options.pop("start", "fork")
         EmulatedEngine(start=start).run(programs.streams, on, workers=2, **options)

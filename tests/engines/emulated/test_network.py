@@ -1,4 +1,4 @@
-"""Networks that are really built: rates, delays, counters; as root and without any privilege."""
+"""Tests the bandwidths, delays and counters of emulated networks, as root and unprivileged."""
 
 import json
 import subprocess
@@ -11,13 +11,13 @@ from uuid import uuid4
 
 import pytest
 
-from geartrain.engines.emulated.client import Station
-from geartrain.engines.emulated.messages import Child
-from geartrain.engines.emulated.plan import make_plan
-from geartrain.perf.cluster import Matrix, Placement, ServicePlace, Star, TwoLevel, Wire, WireOverride
+from geartrain.engines.emulated.client import SupervisorClient
+from geartrain.engines.emulated.messages import ChildSpec
+from geartrain.engines.emulated.network_plan import make_network_plan
+from geartrain.perf.cluster import LinkOverride, LinkSpec, Matrix, Placement, ServicePlacement, Star, TwoLevel
 from geartrain.perf.cluster.overrides import Overrides
 from tests.engines.emulated import programs
-from tests.engines.emulated.possible import cluster
+from tests.engines.emulated.support import cluster
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
@@ -25,32 +25,32 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def station():
-    made = Station()
+    made = SupervisorClient()
     yield made
     made.close()
 
 
 def build(station, topology, workers, services=(), **more):
-    return station.network(make_plan(Placement(cluster(topology, **more), workers, services)))
+    return station.network(make_network_plan(Placement(cluster(topology, **more), workers, services)))
 
 
-def stream(station, network, source, target, size, folder, expected=0.0):
-    """Payload rate of one stream between two ranks, and what links carried.
+def measure_stream(station, network, source, target, size, folder, expected=0.0):
+    """Return the goodput of one stream between two ranks, and the link traffic.
 
-    A busy host stops a short stream now and then, and never speeds it up: where a rate is expected, the best of three.
+    A busy host can only slow a stream down, so take the best of up to three tries if `expected` is given.
     """
-    tries = [once(station, network, source, target, size, folder)]
+    tries = [measure_stream_once(station, network, source, target, size, folder)]
     while tries[-1][0] < 0.95 * expected and len(tries) < 3:
-        tries.append(once(station, network, source, target, size, folder))
+        tries.append(measure_stream_once(station, network, source, target, size, folder))
     return max(tries, key=lambda one: one[0])
 
 
-def once(station, network, source, target, size, folder):
+def measure_stream_once(station, network, source, target, size, folder):
     host, result = network.plan.places[target], str(folder / f"{uuid4()}.json")
     address = network.info.addresses[host]
     children = [
-        Child(host, {}, dumps(partial(programs.receive, address, size, result))),
-        Child(network.plan.places[source], {}, dumps(partial(programs.send, address, size, result))),
+        ChildSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
+        ChildSpec(network.plan.places[source], {}, dumps(partial(programs.send, address, size, result))),
     ]
     ended, interrupted = station.run_children(network, children, [1, 2], 5.0)
     assert (ended.failed, interrupted) == ({}, None)
@@ -58,10 +58,10 @@ def once(station, network, source, target, size, folder):
 
 
 @pytest.mark.parametrize(("rate", "mtu"), [(100e6, "1500 B"), (400e6, "1500 B"), (200e6, None)])
-def test_a_stream_gets_the_goodput_of_its_wire(station, tmp_path, rate, mtu):
-    wire = Wire(bandwidth=rate / 8, latency="0 s", mtu=mtu) if mtu else Wire(bandwidth=rate / 8, latency="0 s")
+def test_stream_achieves_link_goodput(station, tmp_path, rate, mtu):
+    wire = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=mtu) if mtu else LinkSpec(bandwidth=rate / 8, latency="0 s")
     size = int(rate / 8 * 0.8)
-    got, carried = stream(station, build(station, Star(link=wire), 2), 0, 1, size, tmp_path, wire.goodput)
+    got, carried = measure_stream(station, build(station, Star(link=wire), 2), 0, 1, size, tmp_path, wire.goodput)
     assert got == pytest.approx(wire.goodput, rel=0.1)
     # The kernel's own count, headers included: 1514 bytes with an mtu of 1500 for 1448 of payload.
     with_headers = size * (1514 / 1448 if mtu else 9014 / 8948)
@@ -69,53 +69,53 @@ def test_a_stream_gets_the_goodput_of_its_wire(station, tmp_path, rate, mtu):
     assert carried["node-1.down"][0] == pytest.approx(with_headers, rel=0.03)
 
 
-def test_one_slow_way_of_one_wire(station, tmp_path):
-    slow = Overrides(links=(WireOverride(node=1, direction="down", bandwidth="20 Mbit/s"),))
-    network = build(station, Star(link=Wire(bandwidth="200 Mbit/s", latency="0 s")), 2, overrides=slow)
-    assert stream(station, network, 0, 1, 2_000_000, tmp_path, 2.5e6)[0] == pytest.approx(2.5e6, rel=0.1)
-    assert stream(station, network, 1, 0, 15_000_000, tmp_path, 25e6)[0] == pytest.approx(25e6, rel=0.1)
+def test_override_slows_one_direction_of_link(station, tmp_path):
+    slow = Overrides(links=(LinkOverride(node=1, direction="down", bandwidth="20 Mbit/s"),))
+    network = build(station, Star(link=LinkSpec(bandwidth="200 Mbit/s", latency="0 s")), 2, overrides=slow)
+    assert measure_stream(station, network, 0, 1, 2_000_000, tmp_path, 2.5e6)[0] == pytest.approx(2.5e6, rel=0.1)
+    assert measure_stream(station, network, 1, 0, 15_000_000, tmp_path, 25e6)[0] == pytest.approx(25e6, rel=0.1)
 
 
-def test_a_matrix_has_a_rate_for_each_destination(station, tmp_path):
+def test_matrix_has_bandwidth_per_destination(station, tmp_path):
     rates = (("-", "200 Mbit/s", "50 Mbit/s"), ("20 Mbit/s", "-", "100 Mbit/s"), ("10 Mbit/s", "10 Mbit/s", "-"))
     latencies = (("-", "0 s", "0 s"), ("0 s", "-", "0 s"), ("0 s", "0 s", "-"))
     network = build(station, Matrix(bandwidth=rates, latency=latencies), 3, count=3)
     for source, target, rate in ((0, 1, 25e6), (0, 2, 6.25e6), (1, 0, 2.5e6)):
-        got, carried = stream(station, network, source, target, int(rate * 0.6), tmp_path, rate)
+        got, carried = measure_stream(station, network, source, target, int(rate * 0.6), tmp_path, rate)
         assert got == pytest.approx(rate, rel=0.1)
         assert carried[f"node-{source}>node-{target}"][0] == pytest.approx(rate * 0.6, rel=0.05)
 
 
-def test_an_oversubscribed_core_and_the_wires_inside_a_node(station, tmp_path):
+def test_oversubscribed_core_and_intra_node_links_are_shaped(station, tmp_path):
     topology = TwoLevel(
-        link=Wire(bandwidth="200 Mbit/s", latency="0 s"),
-        intra_node=Wire(bandwidth="100 Mbit/s", latency="0 s"),
+        link=LinkSpec(bandwidth="200 Mbit/s", latency="0 s"),
+        intra_node=LinkSpec(bandwidth="100 Mbit/s", latency="0 s"),
         nodes_per_switch=1,
         oversubscription=4,
     )
     network = build(station, topology, 4, devices=2)
-    assert stream(station, network, 0, 1, 8_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.1)
-    got, carried = stream(station, network, 0, 2, 5_000_000, tmp_path, 6.25e6)
+    assert measure_stream(station, network, 0, 1, 8_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.1)
+    got, carried = measure_stream(station, network, 0, 2, 5_000_000, tmp_path, 6.25e6)
     assert got == pytest.approx(6.25e6, rel=0.1)
     assert carried["switch/leaf-1.down"][0] == pytest.approx(5_000_000, rel=0.05)
     assert carried["node-0.0.out"][0] < 10_000
 
 
-def test_a_service_at_the_switch_passes_one_wire(station, tmp_path):
-    services = [ServicePlace("server", "switch")]
-    network = build(station, Star(link=Wire(bandwidth="100 Mbit/s", latency="0 s")), 2, services)
-    got, carried = stream(station, network, 1, 2, 8_000_000, tmp_path, 12.5e6)
+def test_traffic_to_switch_service_crosses_one_link(station, tmp_path):
+    services = [ServicePlacement("server", "switch")]
+    network = build(station, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="0 s")), 2, services)
+    got, carried = measure_stream(station, network, 1, 2, 8_000_000, tmp_path, 12.5e6)
     assert got == pytest.approx(12.5e6, rel=0.1)
     assert carried["node-1.up"][0] == pytest.approx(8_000_000, rel=0.05)
 
 
 def test_delays_are_added_and_measured(station, tmp_path):
-    network = build(station, Star(link=Wire(bandwidth="100 Mbit/s", latency="4 ms")), 2)
-    assert network.info.delay_by in ("netem", "relay")
+    network = build(station, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="4 ms")), 2)
+    assert network.info.delay_method in ("netem", "relay")
     ((_, _, asked, got),) = network.info.pings
     assert asked == 4e-3
     assert 3.8e-3 <= got.least <= 5e-3
-    assert stream(station, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
+    assert measure_stream(station, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
 
 
 def test_each_pair_of_a_matrix_has_its_delay(station):
@@ -127,30 +127,30 @@ def test_each_pair_of_a_matrix_has_its_delay(station):
         assert asked * 0.95 <= got.least <= asked * 1.1 + 0.5e-3
 
 
-def test_no_delay_is_added_to_what_the_path_takes_anyhow(station):
-    network = build(station, Star(link=Wire(bandwidth="1 Gbit/s", latency="50 us")), 2)
-    assert network.info.delay_by == "nothing"
+def test_negligible_delay_is_not_emulated(station):
+    network = build(station, Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="50 us")), 2)
+    assert network.info.delay_method == "nothing"
     assert network.info.pings[0][3].least < 1e-3
 
 
 def test_equal_plans_share_a_network(station):
-    first = build(station, Star(link=Wire(bandwidth="30 Mbit/s", latency="0 s")), 2)
-    again = build(station, Star(link=Wire(bandwidth="30 Mbit/s", latency="0 s")), 2)
+    first = build(station, Star(link=LinkSpec(bandwidth="30 Mbit/s", latency="0 s")), 2)
+    again = build(station, Star(link=LinkSpec(bandwidth="30 Mbit/s", latency="0 s")), 2)
     assert first.info.interfaces == again.info.interfaces
 
 
-def test_two_stations_do_not_touch_each_other(monkeypatch, tmp_path):
-    """They use the same addresses and names of devices at the same time, at rates of their own."""
+def test_concurrent_supervisors_are_isolated(monkeypatch, tmp_path):
+    """Both use the same addresses and device names at once, with different bandwidths."""
     runs = iter(["abcd0001", "abcd0002"])
     monkeypatch.setattr("geartrain.engines.emulated.client.secrets.token_hex", lambda num_bytes: next(runs))
-    stations, got, interfaces = [Station(), Station()], {}, []
+    stations, got, interfaces = [SupervisorClient(), SupervisorClient()], {}, []
 
     def measure(where, rate):
-        network = build(where, Star(link=Wire(bandwidth=rate, latency="0 s")), 2)
+        network = build(where, Star(link=LinkSpec(bandwidth=rate, latency="0 s")), 2)
         interfaces.append(network.info.interfaces)
         folder = tmp_path / str(rate)
         folder.mkdir()
-        got[rate] = stream(where, network, 0, 1, int(rate), folder, rate)[0]
+        got[rate] = measure_stream(where, network, 0, 1, int(rate), folder, rate)[0]
 
     threads = [threading.Thread(target=measure, args=pair) for pair in zip(stations, (5e6, 10e6), strict=True)]
     for thread in threads:
@@ -158,18 +158,18 @@ def test_two_stations_do_not_touch_each_other(monkeypatch, tmp_path):
     for thread in threads:
         thread.join()
     stations[0].close()
-    assert stations[1].open
+    assert stations[1].is_open
     stations[1].close()
     assert interfaces[0] == interfaces[1]
     assert got == {5e6: pytest.approx(5e6, rel=0.1), 10e6: pytest.approx(10e6, rel=0.1)}
 
 
 AS_NOBODY = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
-WITHOUT_RIGHTS = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
+WITHOUT_CAPABILITIES = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
 
 
-def test_an_ordinary_user_can(tmp_path):
-    """As another user where Python can be reached by one, else as one from whom all rights have been taken."""
+def test_unprivileged_user_can_emulate(tmp_path):
+    """Run as another user if that user can execute Python, otherwise with all capabilities dropped."""
     tmp_path.chmod(0o777)
     for parent in tmp_path.parents[:3]:
         parent.chmod(parent.stat().st_mode | 0o055)
@@ -182,7 +182,7 @@ def test_an_ordinary_user_can(tmp_path):
     except FileNotFoundError:
         pytest.skip("there is no setpriv")
     command = [
-        *(rights if reached else WITHOUT_RIGHTS),
+        *(rights if reached else WITHOUT_CAPABILITIES),
         sys.executable,
         "-m",
         "tests.engines.emulated.ordinary_user",

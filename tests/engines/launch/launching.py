@@ -15,7 +15,7 @@ def free_port() -> int:
 
 
 def srun(command, folder, *, tasks, port):
-    """What `srun -N1 -n TASKS COMMAND` starts, each with pipes of its own."""
+    """Start the processes that `srun -N1 -n TASKS COMMAND` would, each with its own pipes."""
     started = []
     for rank in range(tasks):
         told = {

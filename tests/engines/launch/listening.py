@@ -1,4 +1,4 @@
-"""Where the processes of a run listen: a function for programs that look, and a script that does when it is run."""
+"""Lists the addresses that a run's processes listen on. As a script, asserts that all are loopback."""
 
 import contextlib
 import ipaddress
@@ -10,12 +10,12 @@ LISTENS = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # states in th
 
 
 def listening(root):
-    """Addresses of all sockets on which a process and its descendants wait for others."""
-    return {where for pid in family(root) for where in waiting(pid)}
+    """Return the addresses of all listening sockets of process `root` and its descendants."""
+    return {where for pid in process_tree(root) for where in process_listen_addresses(pid)}
 
 
-def waiting(pid):
-    owned = links(pid)
+def process_listen_addresses(pid):
+    owned = fd_targets(pid)
     for table, state in LISTENS.items():
         path = Path(f"/proc/{pid}/net", table)  # of the network that the process lives in
         for line in path.read_text().splitlines()[1:] if owned else ():
@@ -25,14 +25,14 @@ def waiting(pid):
 
 
 def address(written):
-    """The kernel writes words of four bytes, each as a number of this machine."""
+    """Parse a `/proc/net` address, which consists of 32-bit words in host byte order."""
     words = bytes.fromhex(written)
     if sys.byteorder == "little":
         words = b"".join(words[k : k + 4][::-1] for k in range(0, len(words), 4))
     return ipaddress.ip_address(words)
 
 
-def family(root):
+def process_tree(root):
     parents = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -45,7 +45,7 @@ def family(root):
     return found
 
 
-def links(pid):
+def fd_targets(pid):
     found = []
     with contextlib.suppress(OSError):  # the process has ended
         for path in Path(f"/proc/{pid}/fd").iterdir():

@@ -1,4 +1,4 @@
-"""The commands of the page "On a cluster", each under the launcher that it is for, or what that sets."""
+"""Runs the commands of the "On a cluster" page under real or fake launchers."""
 
 import os
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.engines.emulated import wired
+from tests.engines.emulated import namespace_hosts
 from tests.engines.launch.launching import ROOT, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
@@ -39,15 +39,15 @@ def block(title):
 def test_torchrun_on_two_machines(tmp_path):
     command = ["bash", "-c", f"set -e\n{block('doctor.sh')}{block('torchrun.sh')}"]
     machines = [{"command": command, "environ": {"NODE": str(node), "PATH": PATH}} for node in range(2)]
-    (code, text, told), (other, nothing, _) = wired.run(machines, tmp_path)
+    (code, text, told), (other, nothing, _) = namespace_hosts.run(machines, tmp_path)
     assert code == other == 0, told
     assert "Nothing wrong was found." in text and "parameter_server" in text
     assert "2 machines, started by torchrun" in told and nothing == ""
 
 
 @pytest.mark.multi
-def test_a_batch_script_of_slurm(tmp_path):
-    """With a stand-in for srun: it sets what Slurm 22.05 does."""
+def test_slurm_batch_script_runs(tmp_path):
+    """Uses a fake srun that sets the variables of Slurm 22.05."""
     tool = tmp_path / "srun"
     tool.write_text(SRUN.replace("PORT", str(free_port())))
     tool.chmod(tool.stat().st_mode | stat.S_IXUSR)
@@ -62,7 +62,7 @@ def test_a_batch_script_of_slurm(tmp_path):
 
 
 @pytest.mark.multi
-def test_the_command_of_a_pytorchjob(tmp_path):
+def test_pytorchjob_command_runs(tmp_path):
     yaml = pytest.importorskip("yaml")
     specs = yaml.safe_load(block("compare.yaml"))["spec"]["pytorchReplicaSpecs"]
     pods, port = [], str(free_port())
@@ -79,7 +79,7 @@ def test_the_command_of_a_pytorchjob(tmp_path):
 
 @pytest.mark.multi
 @pytest.mark.timeout(900)  # Ray takes minutes to start workers on a busy machine
-def test_a_job_of_ray_train(tmp_path):
+def test_ray_train_job_runs(tmp_path):
     pytest.importorskip("ray")
     (tmp_path / "on_ray.py").write_text(block("on_ray.py"))
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}

@@ -1,9 +1,9 @@
-"""What each launcher says to a process, as the launchers themselves set it, and what is made of it."""
+"""Tests of launcher detection, using the variables that the real launchers set."""
 
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.launch.environment import Launched, first_host, launched
+from geartrain.engines.launch.environment import LaunchEnv, detect_launcher, first_host
 
 TORCHRUN = {
     "TORCHELASTIC_RUN_ID": "none",
@@ -71,9 +71,9 @@ TABLE = {
 
 
 @pytest.mark.parametrize("case", TABLE)
-def test_what_a_launcher_says(case):
+def test_launcher_variables_are_parsed(case):
     environ, (launcher, rank, size, local_rank, local_size, address, port) = TABLE[case]
-    assert launched(environ) == Launched(
+    assert detect_launcher(environ) == LaunchEnv(
         launcher=launcher,
         rank=rank,
         size=size,
@@ -88,9 +88,9 @@ BATCH_SCRIPT = {name: SLURM[name] for name in ("SLURM_JOB_ID", "SLURM_NTASKS", "
 
 
 @pytest.mark.parametrize("environ", [{}, {"WORLD_SIZE": "4"}, BATCH_SCRIPT, {"KUBERNETES_SERVICE_HOST": "10.0.0.1"}])
-def test_a_process_started_alone(environ):
+def test_standalone_process_has_no_launcher(environ):
     """A batch script of Slurm is one process, though its variables tell of all tasks of the job."""
-    assert launched(environ) is None
+    assert detect_launcher(environ) is None
 
 
 @pytest.mark.parametrize(
@@ -101,15 +101,15 @@ def test_a_process_started_alone(environ):
         ({**OPEN_MPI, "OMPI_COMM_WORLD_LOCAL_SIZE": "1"}, "set MASTER_ADDR"),
     ],
 )
-def test_what_cannot_be_is_refused(environ, words):
+def test_invalid_launcher_variables_raise(environ, words):
     with pytest.raises(ConfigurationError, match=words):
-        launched(environ)
+        detect_launcher(environ)
 
 
-def test_torchruns_variables_are_those_of_all():
-    found = launched(SLURM)
+def test_torchrun_env_round_trips():
+    found = detect_launcher(SLURM)
     assert found is not None
-    assert launched(found.variables() | {"TORCHELASTIC_RUN_ID": "x"}) == Launched(
+    assert detect_launcher(found.torchrun_env() | {"TORCHELASTIC_RUN_ID": "x"}) == LaunchEnv(
         **{**vars(found), "launcher": "torchrun"}
     )
 
@@ -118,5 +118,5 @@ def test_torchruns_variables_are_those_of_all():
     ("hosts", "first"),
     [("a", "a"), ("a,b[1-2]", "a"), ("gpu[03-05,9],login", "gpu03"), ("r[1-2]n[07,9]", "r1n07"), ("", "")],
 )
-def test_first_host_of_a_list(hosts, first):
+def test_first_host_parses_slurm_node_list(hosts, first):
     assert first_host(hosts) == first

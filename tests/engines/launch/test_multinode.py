@@ -1,17 +1,17 @@
-"""One command over all processes of a launch: where ranks go, and what comes back from them."""
+"""Tests of running one command across all processes of a launch."""
 
 import sys
 
 import pytest
 
-from geartrain.engines.launch.hosts import Place
-from geartrain.engines.launch.multinode.assignment import assign, devices_of
-from geartrain.perf.cluster.placement import ServicePlace
-from tests.engines.emulated import wired
+from geartrain.engines.launch.hosts import HostInfo
+from geartrain.engines.launch.multinode.assignment import assign_devices, assign_ranks
+from geartrain.perf.cluster.placement import ServicePlacement
+from tests.engines.emulated import namespace_hosts
 from tests.engines.launch.launching import free_port, srun
 
-BESIDE = ServicePlace("server", "colocated", 1)
-OWN = ServicePlace("server")
+COLOCATED = ServicePlacement("server", "colocated", 1)
+DEDICATED = ServicePlacement("server")
 
 
 @pytest.mark.parametrize(
@@ -19,15 +19,15 @@ OWN = ServicePlace("server")
     [
         (2, [], [0, 0, 1, 1], (0, 1)),
         (4, [], [0, 0, 1, 1], (0, 1, 2, 3)),
-        (5, [], [0, 1], (0, 0, 0, 1, 1)),  # one process started on each machine lends room for several ranks
-        (2, [BESIDE], [0, 0, 1, 1], (0, 1, 1)),
-        (2, [OWN], [0, 0, 1, 1], (0, 1, 2)),  # a machine of its own
-        (3, [OWN, OWN], [0, 0, 1, 1], (0, 1, 2, 3, 0)),  # else a free slot, else beside a worker
-        (4, [OWN, OWN], [0, 0, 1, 1], (0, 1, 2, 3, 0, 1)),
+        (5, [], [0, 1], (0, 0, 0, 1, 1)),  # one slot per node hosts several ranks
+        (2, [COLOCATED], [0, 0, 1, 1], (0, 1, 1)),
+        (2, [DEDICATED], [0, 0, 1, 1], (0, 1, 2)),  # a machine of its own
+        (3, [DEDICATED, DEDICATED], [0, 0, 1, 1], (0, 1, 2, 3, 0)),  # else a free slot, else beside a worker
+        (4, [DEDICATED, DEDICATED], [0, 0, 1, 1], (0, 1, 2, 3, 0, 1)),
     ],
 )
-def test_ranks_take_slots_in_order_and_services_free_ones(workers, services, machines, slots):
-    found = assign(workers, services, machines, [Place(str(machine), "") for machine in machines])
+def test_workers_fill_slots_in_order_and_services_prefer_free_slots(workers, services, machines, slots):
+    found = assign_ranks(workers, services, machines, [HostInfo(str(machine), "") for machine in machines])
     assert found.slots == slots
     assert found.machines == tuple(machines[slot] for slot in slots)
     assert set(found.devices) == {None}
@@ -45,7 +45,7 @@ EIGHT = tuple("abcdefgh")
     ],
 )
 def test_workers_have_devices_before_services(workers, ranks, seen, devices):
-    assert devices_of(workers, (0,) * ranks, [seen] * ranks) == devices
+    assert assign_devices(workers, (0,) * ranks, [seen] * ranks) == devices
 
 
 SCRIPT = """
@@ -82,7 +82,7 @@ def test_a_script_runs_once_in_all_processes_of_a_launch(tmp_path):
 @pytest.mark.multi
 @pytest.mark.slow
 @pytest.mark.xdist_group("processes")
-def test_a_rank_that_fails_elsewhere_is_named_by_the_first_process(tmp_path):
+def test_coordinator_reports_remote_rank_failure(tmp_path):
     (code, _, told), other = run_under_srun(tmp_path, "3")
     assert code == 1 and "rank 1 (worker) left early, with exit status 3" in told
     assert other == (0, "", "")
@@ -92,7 +92,7 @@ def test_a_rank_that_fails_elsewhere_is_named_by_the_first_process(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.xdist_group("processes")
-def test_two_agents_of_torchrun_on_two_machines_make_one_comparison(tmp_path):
+def test_compare_runs_once_across_two_torchrun_nodes(tmp_path):
     compare = [
         "-m",
         "geartrain",
@@ -121,7 +121,7 @@ def test_two_agents_of_torchrun_on_two_machines_make_one_comparison(tmp_path):
     ]
     command = [sys.executable, "-m", "torch.distributed.run", *launch]
     machines = [{"command": [*command, str(node), *compare]} for node in range(2)]
-    (code, text, told), (other_code, other_text, _) = wired.run(machines, tmp_path)
+    (code, text, told), (other_code, other_text, _) = namespace_hosts.run(machines, tmp_path)
     assert code == other_code == 0, told
     assert "geartrain: 2 processes on 2 machines, started by torchrun" in told
     assert text.count("synchronous") == 1 and other_text == ""

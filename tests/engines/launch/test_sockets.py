@@ -23,7 +23,7 @@ pytestmark = [
 
 
 @dataclass(frozen=True)
-class Look:
+class ListSocketsProgram:
     """`main(ctx)`: where all processes of the run listen, after each kind of socket has been used.
 
     Attributes:
@@ -43,9 +43,9 @@ class Look:
 
 
 @pytest.mark.parametrize("survives_loss", [False, True])
-def test_a_run_is_not_reached_from_outside(survives_loss, monkeypatch):
+def test_real_run_listens_only_on_loopback(survives_loss, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth0")
-    look = Look(os.getpid(), survives_loss)
+    look = ListSocketsProgram(os.getpid(), survives_loss)
     results = RealEngine("cpu").run(look, load_cluster("local"), workers=2).results
     assert results == [{"127.0.0.1"}] * 2
 
@@ -55,7 +55,7 @@ def test_an_emulated_run_listens_inside_its_networks():
     """Its nodes have addresses of their own there, and nothing of the host is in these networks."""
     engine = EmulatedEngine()
     try:
-        found = engine.run(Look(os.getpid()), load_cluster("ethernet-1g"), workers=2).results[0]
+        found = engine.run(ListSocketsProgram(os.getpid()), load_cluster("ethernet-1g"), workers=2).results[0]
     finally:
         engine.close()
     own = ipaddress.ip_network("10.0.0.0/8")
@@ -63,5 +63,5 @@ def test_an_emulated_run_listens_inside_its_networks():
     assert all(ipaddress.ip_address(one).is_loopback or ipaddress.ip_address(one) in own for one in found), found
 
 
-def test_a_script_is_not_reached_from_outside():
+def test_script_run_listens_only_on_loopback():
     launch_script(Path(listening.__file__), [str(os.getpid()), "1"], ranks=2)

@@ -4,12 +4,12 @@ import sys
 
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 from tests.engines import programs
 
 if __name__ == "__main__":
     record = RealEngine().run(
-        programs.long_run, load_cluster("ethernet-1g"), workers=2, services=[ServicePlace("server")]
+        programs.long_run, load_cluster("ethernet-1g"), workers=2, services=[ServicePlacement("server")]
     )
     steps = [len(log.steps) for log in record.logs]
     print(record.interrupted, min(steps) > 0, [log.role for log in record.logs], record.results)

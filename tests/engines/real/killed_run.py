@@ -5,4 +5,4 @@ from geartrain.perf.cluster.load import load_cluster
 from tests.engines import programs
 
 if __name__ == "__main__":
-    RealEngine().run(programs.tells_its_process, load_cluster("ethernet-1g"), workers=2)
+    RealEngine().run(programs.print_pids, load_cluster("ethernet-1g"), workers=2)

@@ -1,4 +1,4 @@
-"""Ranks as processes: what they compute together, what the context gives them, what the log says."""
+"""Tests of the real engine's collectives, context and logs."""
 
 import time
 
@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from geartrain.common.errors import ConfigurationError, PlacementError
-from geartrain.common.seeding import stream_seed
+from geartrain.common.seeding import derive_seed
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.log import RunRecord
 from tests.engines import programs
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
 
 def run(main, workers: int = 2, services: int = 0, **options) -> RunRecord:
-    places = [ServicePlace("server")] * services
+    places = [ServicePlacement("server")] * services
     return RealEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=places, **options)
 
 
@@ -83,7 +83,7 @@ def test_default_world_has_the_workers_only():
 
 
 @pytest.mark.parametrize("view", [False, True])
-def test_ddp_is_bit_for_bit_what_it_is_without_recording(view):
+def test_recording_leaves_ddp_bitwise_unchanged(view):
     recorded, plain = run(programs.Train(False, view)), run(programs.Train(True, view))
     for (losses, state, _), (plain_losses, plain_state, _) in zip(recorded.results, plain.results, strict=True):
         assert losses == plain_losses
@@ -99,12 +99,12 @@ def test_ddp_is_bit_for_bit_what_it_is_without_recording(view):
     assert [mark.values["loss"] for mark in log.steps] == recorded.results[0][0]
 
 
-def test_a_deadline_ends_the_wait_and_loses_nothing():
+def test_timed_out_wait_loses_no_messages():
     record = run(programs.deadlines)
     assert record.results[0] == ["late", None, 1, 1.0, 2.0, 3.0, 0, "from a lane"]
     lanes = {op.lane for op in record.logs[0].ops}
     assert lanes == {"", "receiver-0"}
-    assert {blocked.what for blocked in record.logs[0].blocked if blocked.key is None} >= {"queue", "any"}
+    assert {blocked.reason for blocked in record.logs[0].blocked if blocked.key is None} >= {"queue", "any"}
 
 
 def test_receive_from_any_source():
@@ -117,10 +117,10 @@ def test_receive_from_any_source():
     assert sent == received and len(sent) == 4
 
 
-def test_streams_shared_memory_and_trace():
+def test_context_provides_generators_shared_tensors_and_trace():
     record = run(programs.streams, seed=5)
     for rank, (values, same, shared) in enumerate(record.results):
-        expected = [torch.Generator().manual_seed(stream_seed(5, rank, purpose)) for purpose in ("a", "b")]
+        expected = [torch.Generator().manual_seed(derive_seed(5, rank, purpose)) for purpose in ("a", "b")]
         assert values == [int(torch.randint(1 << 30, (1,), generator=rng)) for rng in expected]
         assert same and shared
     assert record.logs[0].counts == {"things": 5.0}
@@ -133,7 +133,7 @@ def test_later_runs_start_fast():
     assert time.monotonic() - begun < 5  # 0.3 s on an idle host; a fresh PyTorch per rank takes longer than this
 
 
-def test_what_is_refused():
+def test_unsupported_configuration_raises():
     with pytest.raises(ConfigurationError, match="simulated engine"):
         run(programs.streams, meta=True)
     with pytest.raises(ConfigurationError, match="engine real does not support; the simulated one does"):

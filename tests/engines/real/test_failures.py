@@ -9,20 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.common.errors import NotFinite, RankFailed
-from geartrain.engines.launch.cleanup import Process
+from geartrain.common.errors import NonFiniteLossError, RankFailed
+from geartrain.engines.launch.cleanup import ProcessIdentity
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 from tests.engines import programs
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
-SOON = 30.0  # seconds; the others would go on for a minute, and starting takes long where the machine is busy
+MAX_SHUTDOWN_SECONDS = (
+    30.0  # seconds; the others would go on for a minute, and starting takes long where the machine is busy
+)
 
 
 def run(main, services: int = 1) -> None:
-    places = [ServicePlace("server")] * services
+    places = [ServicePlacement("server")] * services
     RealEngine().run(main, load_cluster("ethernet-1g"), workers=2, services=places)
 
 
@@ -42,41 +44,41 @@ def run(main, services: int = 1) -> None:
 def test_the_failed_rank_is_named(how, says, others):
     begun = time.monotonic()
     with pytest.raises(RankFailed, match=says) as caught:
-        run(programs.Fails(how, others))
-    assert time.monotonic() - begun < SOON
+        run(programs.FailingProgram(how, others))
+    assert time.monotonic() - begun < MAX_SHUTDOWN_SECONDS
     assert (caught.value.rank, caught.value.step) == (1, 3)
 
 
 @pytest.mark.parametrize("how", ["raises", "killed"])
-def test_what_ranks_started_ends_with_them(how, tmp_path):
+def test_child_processes_exit_with_failed_ranks(how, tmp_path):
     with pytest.raises(RankFailed):
         run(programs.LeavesChildren(str(tmp_path), how), services=0)
     processes = [int(path.name.partition("-")[2]) for path in tmp_path.iterdir()]
     assert len(processes) == 4
     end = time.monotonic() + 10
-    while (left := [pid for pid in processes if Process.of(pid)]) and time.monotonic() < end:
+    while (left := [pid for pid in processes if ProcessIdentity.from_pid(pid)]) and time.monotonic() < end:
         time.sleep(0.05)
     assert left == []
 
 
 def test_a_service_that_fails_is_named():
     with pytest.raises(RankFailed, match=r"rank 2 \(server\) was killed by SIGKILL in step 3"):
-        run(programs.Fails("SIGKILL", rank=2))
+        run(programs.FailingProgram("SIGKILL", rank=2))
 
 
-def test_errors_of_our_own_come_back_as_they_are():
-    with pytest.raises(NotFinite, match="the loss is nan") as caught:
-        run(programs.Fails("not finite"))
+def test_geartrain_errors_keep_their_type():
+    with pytest.raises(NonFiniteLossError, match="the loss is nan") as caught:
+        run(programs.FailingProgram("not finite"))
     assert (caught.value.rank, caught.value.step) == (1, 3)
     assert "programs.py" in caught.value.__notes__[0]
 
 
-def test_a_result_that_cannot_be_sent_is_named():
+def test_unpicklable_result_raises():
     with pytest.raises(RankFailed, match="cannot be pickled"):
-        run(programs.unsendable)
+        run(programs.return_unpicklable)
 
 
-def test_signals_and_environment_are_given_back():
+def test_signal_handlers_and_environment_are_restored():
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     before = dict(os.environ)
     run(programs.streams)
@@ -86,7 +88,7 @@ def test_signals_and_environment_are_given_back():
 
 
 @pytest.mark.parametrize("target", [pytest.param("program", marks=pytest.mark.slow), "terminal"])
-def test_ctrl_c_gives_the_record_so_far(target):
+def test_ctrl_c_returns_partial_record(target):
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-m", "tests.engines.real.interrupted_run"]
     with subprocess.Popen(

@@ -1,4 +1,4 @@
-"""What NCCL demands, decided without a GPU: a device that lags behind the host, and tensors that gloo cannot send."""
+"""Tests of NCCL-specific behavior without a GPU: device timestamps and host staging."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -7,28 +7,28 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from geartrain.common.torch_compat import gloo_group, prefixed
-from geartrain.engines.launch.device_times import DeviceTimes
+from geartrain.common.torch_compat import make_gloo_group, make_prefix_store
+from geartrain.engines.launch.device_times import DeviceTimestamps
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.real import recording_group
 from geartrain.engines.real.recording_group import RecordingGroup
-from geartrain.perf.trace.log import Blocked, RankLog
+from geartrain.perf.trace.log import BlockedInterval, RankLog
 
 
-class Device:
+class FakeDevice:
     """A stream in which work takes time that the host does not wait for."""
 
     def __init__(self):
         self.now = self.due = 0.0
 
     def event(self):
-        return Event(self)
+        return FakeEvent(self)
 
     def give(self, seconds):
         self.due += seconds
 
 
-class Event:
+class FakeEvent:
     def __init__(self, device):
         self.device, self.due = device, 0.0
 
@@ -45,29 +45,29 @@ class Event:
         return (end.due - self.due) * 1e3
 
 
-def test_times_are_the_devices_and_the_host_does_not_wait():
-    device = Device()
-    times = DeviceTimes(lambda: 0.0, device.event)
+def test_timestamps_use_device_time_without_blocking_host():
+    device = FakeDevice()
+    times = DeviceTimestamps(lambda: 0.0, device.event)
     begun = time.monotonic()
-    entry = Blocked(0.0, -1.0, None, "")
+    entry = BlockedInterval(0.0, -1.0, None, "")
     device.give(100.0)
     times.stamp(entry, "begin")
     device.give(50.0)
     times.stamp(entry, "end")
     assert device.now == 0.0 and entry.end == -1.0  # the host went on, and knows nothing yet
     device.now = 120.0
-    times.stamp(Blocked(0.0, -1.0, None, ""), "end")  # looks at what is ready meanwhile
+    times.stamp(BlockedInterval(0.0, -1.0, None, ""), "end")  # looks at what is ready meanwhile
     assert entry.begin == pytest.approx(begun + 100.0, abs=1.0) and entry.end == -1.0
-    times.settle()
+    times.flush()
     assert entry.end - entry.begin == pytest.approx(50.0)
     device.give(10.0)
     assert times.now() - entry.end == pytest.approx(10.0) and device.now == 160.0
 
 
-def test_a_log_is_taken_with_the_devices_times():
-    recorder, device = Recorder(RankLog(0, "worker")), Device()
-    recorder.device_times = DeviceTimes(lambda: recorder.origin, device.event)
-    entry = Blocked(0.0, -1.0, None, "")
+def test_snapshot_resolves_device_timestamps():
+    recorder, device = Recorder(RankLog(0, "worker")), FakeDevice()
+    recorder.device_times = DeviceTimestamps(lambda: recorder.origin, device.event)
+    entry = BlockedInterval(0.0, -1.0, None, "")
     recorder.log.blocked.append(entry)
     recorder.stamp(entry, "begin")
     device.give(30.0)
@@ -77,11 +77,11 @@ def test_a_log_is_taken_with_the_devices_times():
     assert entry.end - entry.begin == pytest.approx(30.0)
 
 
-def members(store, through_host=True):
+def make_groups(store, through_host=True):
     """Two ranks of a group that has gloo only, as threads."""
 
     def make(rank):
-        inner = gloo_group(prefixed(store, "group"), rank, 2)
+        inner = make_gloo_group(make_prefix_store(store, "group"), rank, 2)
         return RecordingGroup(inner, Recorder(RankLog(rank, "worker")), "group", (0, 1), through_host)
 
     with ThreadPoolExecutor(2) as pool:
@@ -90,8 +90,8 @@ def members(store, through_host=True):
 
 def test_messages_of_device_tensors_go_through_the_host(monkeypatch):
     """By tag, from any source, and with both ranks sending first: NCCL can do none of these."""
-    monkeypatch.setattr(recording_group, "on_device", lambda tensor: True)
-    groups = members(dist.HashStore())
+    monkeypatch.setattr(recording_group, "needs_host_staging", lambda tensor: True)
+    groups = make_groups(dist.HashStore())
 
     def talk(rank):
         group, other = groups[rank], 1 - rank

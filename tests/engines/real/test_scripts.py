@@ -1,4 +1,4 @@
-"""Any script written for torchrun, recorded."""
+"""Tests of running and recording torchrun scripts."""
 
 import pytest
 
@@ -52,12 +52,12 @@ def test_a_script_runs_as_under_torchrun(script, ranks, capfd):
         assert lines == [f"[{rank}] {said}" for rank in range(ranks)]
 
 
-def test_the_exit_status_of_a_script_counts(script, capfd):
+def test_nonzero_script_exit_raises(script, capfd):
     with pytest.raises(RankFailed, match="left early, with exit status 3") as caught:
         launch_script(script, ["3"], ranks=2)
     assert caught.value.rank in (0, 1)
 
 
-def test_a_script_that_is_not_there():
+def test_missing_script_raises():
     with pytest.raises(ScriptError, match=r"cannot read 'nowhere\.py'"):
         launch_script("nowhere.py", ranks=2)

@@ -1,4 +1,4 @@
-"""Packets over UDP: the three ways of sending and receiving many give the same."""
+"""Tests that the three batched UDP implementations interoperate."""
 
 import itertools
 import socket
@@ -8,33 +8,35 @@ import numpy as np
 import pytest
 
 from geartrain.engines.real import udp
-from geartrain.engines.real.udp import ManyAtOnce, OneByOne, Segmented
+from geartrain.engines.real.udp import MmsgPacketSocket, OffloadPacketSocket, PlainPacketSocket
 
 WIDTH = 1000
 
 
-def opened():
+def open_socket():
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     sock.bind(("127.0.0.1", 0))
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
     return sock
 
 
-def made(kind, sock, addresses):
-    if kind is Segmented:
-        if not udp.segmented(sock):
+def wrap_or_skip(kind, sock, addresses):
+    if kind is OffloadPacketSocket:
+        if not udp.enable_udp_offload(sock):
             pytest.skip("this kernel does not cut packets")
-        return Segmented(sock, addresses, 20_000)
-    if kind is ManyAtOnce and not udp.many_at_once():
+        return OffloadPacketSocket(sock, addresses, 20_000)
+    if kind is MmsgPacketSocket and not udp.supports_mmsg():
         pytest.skip("this system has no sendmmsg")
     return kind(sock, addresses)
 
 
-@pytest.mark.parametrize(("sender", "receiver"), [*itertools.product((Segmented, ManyAtOnce, OneByOne), repeat=2)])
+@pytest.mark.parametrize(
+    ("sender", "receiver"), [*itertools.product((OffloadPacketSocket, MmsgPacketSocket, PlainPacketSocket), repeat=2)]
+)
 def test_packets_arrive_as_they_were_sent(sender, receiver):
-    with opened() as source, opened() as target:
+    with open_socket() as source, open_socket() as target:
         addresses = [source.getsockname(), target.getsockname()]
-        outgoing, incoming = made(sender, source, addresses), made(receiver, target, addresses)
+        outgoing, incoming = wrap_or_skip(sender, source, addresses), wrap_or_skip(receiver, target, addresses)
         long = np.arange(100 * WIDTH, dtype=np.uint64).view(np.uint8).reshape(-1, WIDTH)[:100]
         short = np.arange(48, dtype=np.uint8).reshape(3, 16)
         assert outgoing.send(1, long) == 100
@@ -49,21 +51,21 @@ def test_packets_arrive_as_they_were_sent(sender, receiver):
         assert incoming.receive(buffer, lengths) == 0
 
 
-@pytest.mark.parametrize("kind", [Segmented, ManyAtOnce, OneByOne])
-def test_a_full_buffer_is_told_and_no_error(kind):
-    with opened() as source, opened() as target:
+@pytest.mark.parametrize("kind", [OffloadPacketSocket, MmsgPacketSocket, PlainPacketSocket])
+def test_full_send_buffer_returns_count_without_error(kind):
+    with open_socket() as source, open_socket() as target:
         source.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-        outgoing = made(kind, source, [target.getsockname()])
+        outgoing = wrap_or_skip(kind, source, [target.getsockname()])
         packets = np.zeros((500, WIDTH), np.uint8)
         assert 0 < outgoing.send(0, packets) <= 500
 
 
-def test_the_quickest_way_is_taken_and_the_others_stand_in_for_it(monkeypatch):
-    with opened() as sock:
-        monkeypatch.setattr(udp, "segmented", lambda sock: False)
-        monkeypatch.setattr(udp, "many_at_once", lambda: True)
-        assert isinstance(udp.packet_socket(sock, [sock.getsockname()], 0), ManyAtOnce)
-        monkeypatch.setattr(udp, "many_at_once", lambda: False)
-        assert isinstance(udp.packet_socket(sock, [sock.getsockname()], 0), OneByOne)
-        monkeypatch.setattr(udp, "segmented", lambda sock: True)
-        assert isinstance(udp.packet_socket(sock, [sock.getsockname()], 0), Segmented)
+def test_fastest_available_implementation_is_selected(monkeypatch):
+    with open_socket() as sock:
+        monkeypatch.setattr(udp, "enable_udp_offload", lambda sock: False)
+        monkeypatch.setattr(udp, "supports_mmsg", lambda: True)
+        assert isinstance(udp.make_packet_socket(sock, [sock.getsockname()], 0), MmsgPacketSocket)
+        monkeypatch.setattr(udp, "supports_mmsg", lambda: False)
+        assert isinstance(udp.make_packet_socket(sock, [sock.getsockname()], 0), PlainPacketSocket)
+        monkeypatch.setattr(udp, "enable_udp_offload", lambda sock: True)
+        assert isinstance(udp.make_packet_socket(sock, [sock.getsockname()], 0), OffloadPacketSocket)

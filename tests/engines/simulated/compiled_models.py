@@ -1,4 +1,4 @@
-"""Compiled models that exchange in each way, trained for some steps. Arguments: the compiler's backend, kinds."""
+"""Trains compiled models with each kind of parallelism. Arguments: compiler backend, model kinds."""
 
 import sys
 
@@ -20,8 +20,8 @@ def net():
     return nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 8))
 
 
-class Exchanging(nn.Module):
-    """Sums in the middle of the compiled code."""
+class AllReduceNet(nn.Module):
+    """A model that calls all-reduce inside compiled code."""
 
     def __init__(self):
         super().__init__()
@@ -55,13 +55,13 @@ def tensor_parallel():
 
 
 def collective():
-    return torch.compile(Exchanging(), backend=backend)
+    return torch.compile(AllReduceNet(), backend=backend)
 
 
-MAKE = {make.__name__: make for make in (ddp, inside_ddp, fsdp, tensor_parallel, collective)}
+MODEL_FACTORIES = {make.__name__: make for make in (ddp, inside_ddp, fsdp, tensor_parallel, collective)}
 
-for kind in kinds or MAKE:
-    model = MAKE[kind]()
+for kind in kinds or MODEL_FACTORIES:
+    model = MODEL_FACTORIES[kind]()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     torch.manual_seed(0 if kind == "tensor_parallel" else rank)
     for step in range(3):

@@ -1,4 +1,4 @@
-"""Real gloo beside the simulator: its results come from one run of processes per test session."""
+"""Fixtures for comparing the simulator with gloo, whose results are computed once per test run."""
 
 import subprocess
 import sys
@@ -19,7 +19,7 @@ CLUSTER = load_cluster("ethernet-10g")
 
 @pytest.fixture(scope="session")
 def gloo(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with what `tests.engines.simulated.references` leaves."""
+    """Return the folder that holds the gloo reference results."""
     out = tmp_path_factory.mktemp("gloo")
     done = subprocess.run(
         [sys.executable, "-m", "tests.engines.simulated.references", str(out)],
@@ -34,7 +34,7 @@ def gloo(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def gloo_results(gloo: Path) -> Callable[[int, str], list[Any]]:
-    """(world size, name of a case) -> what each rank of real gloo got."""
+    """Return a lookup from (world size, case name) to the per-rank results on gloo."""
     loaded: dict[int, list[Any]] = {}
 
     def of(size: int, name: str) -> list[Any]:
@@ -48,9 +48,9 @@ def gloo_results(gloo: Path) -> Callable[[int, str], list[Any]]:
 
 @pytest.fixture(scope="session")
 def simulated_results(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int, str], list[Any]]:
-    """(world size, name of a case) -> what each simulated rank got; one run has all cases of a size.
+    """Return a lookup from (world size, case name) to the per-rank results of the simulator.
 
-    Two ranks have a GPU stood in for, and used, before; that must change nothing on the CPU.
+    One run covers all cases of a size. The two-rank run first uses a fake GPU, which must not affect CPU results.
     """
     loaded: dict[int, list[Any]] = {}
 
@@ -58,7 +58,7 @@ def simulated_results(tmp_path_factory: pytest.TempPathFactory) -> Callable[[int
         if size not in loaded:
             out = tmp_path_factory.mktemp(f"simulated-{size}")
             args = [str(out), *(["--cuda"] if size == 2 else [])]
-            simulate_script(str(ROOT / "tests/engines/simulated/two_worlds.py"), args, CLUSTER, size, fake_cuda=True)
+            simulate_script(str(ROOT / "tests/engines/simulated/run_cases.py"), args, CLUSTER, size, fake_cuda=True)
             loaded[size] = [torch.load(out / f"{rank}.pt", weights_only=False) for rank in range(size)]
         return [results[name] for results in loaded[size]]
 

@@ -1,4 +1,4 @@
-"""Max-min fairness the slow way, to judge the network by: exact filling, a certificate, a simulation from scratch."""
+"""Slow, exact reference implementations of max-min fairness for testing the fluid network."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from geartrain.engines.simulated.core.network import Flow, Network
+from geartrain.engines.simulated.core.network import Flow, FluidNetwork
 
 Loads = Mapping[int, Fraction]
 
 
 @dataclass(frozen=True)
 class Arrival:
-    """A flow to come: seconds, bytes, and link id -> bytes per byte."""
+    """A flow to start: time in seconds, size in bytes, and weight by link ID."""
 
     time: float
     size: float
     usage: Mapping[int, float]
 
 
-def scaled(usage: Mapping[int, float]) -> dict[int, Fraction]:
+def normalized_weights(usage: Mapping[int, float]) -> dict[int, Fraction]:
     """Weights as exact fractions, the largest made 1."""
     weights = {link: Fraction(weight) for link, weight in usage.items()}
     largest = max(weights.values())
@@ -29,7 +29,7 @@ def scaled(usage: Mapping[int, float]) -> dict[int, Fraction]:
 
 
 def fair_rates(flows: Sequence[Loads], capacities: Sequence[float]) -> list[Fraction]:
-    """All rates rise together; a flow stops when one of its links is full. Fractions: no rounding at all."""
+    """Return the exact max-min fair rates, by progressive filling with fractions."""
     rates = [Fraction(0)] * len(flows)
     growing = set(range(len(flows)))
     left = [Fraction(capacity) for capacity in capacities]
@@ -47,10 +47,10 @@ def fair_rates(flows: Sequence[Loads], capacities: Sequence[float]) -> list[Frac
 
 
 def completion_times(arrivals: Sequence[Arrival], capacities: Sequence[float]) -> list[float]:
-    """When each of the flows ends, recomputing everything at every event, in fractions."""
+    """Return the exact end time of each flow, recomputing all rates at every event."""
     ends = [0.0] * len(arrivals)
     waiting = sorted(range(len(arrivals)), key=lambda index: arrivals[index].time)
-    weights = [scaled(arrival.usage) for arrival in arrivals]
+    weights = [normalized_weights(arrival.usage) for arrival in arrivals]
     left: dict[int, Fraction] = {}
     now = Fraction(0)
     while waiting or left:
@@ -71,7 +71,7 @@ def completion_times(arrivals: Sequence[Arrival], capacities: Sequence[float]) -
     return ends
 
 
-def certify(flows: Sequence[Flow], capacities: Sequence[float], tolerance: float = 1e-9) -> None:
+def assert_max_min_fair(flows: Sequence[Flow], capacities: Sequence[float], tolerance: float = 1e-9) -> None:
     """Checks the definition: no link is overfull, and each flow has a full link on which no flow is faster."""
     used = [0.0] * len(capacities)
     fastest = [0.0] * len(capacities)
@@ -88,8 +88,10 @@ def certify(flows: Sequence[Flow], capacities: Sequence[float], tolerance: float
         ), f"{flow} could be faster at nobody's cost"
 
 
-def drive(network: Network, arrivals: Sequence[Arrival], inspect: Callable[[int], None] | None = None) -> list[float]:
-    """Runs a network through the arrivals; when each flow ended. `inspect` is called with the number of each event."""
+def run_arrivals(
+    network: FluidNetwork, arrivals: Sequence[Arrival], inspect: Callable[[int], None] | None = None
+) -> list[float]:
+    """Run the arrivals and return their end times. `inspect` is called with each event's index."""
     ends = [float("nan")] * len(arrivals)
     order = sorted(range(len(arrivals)), key=lambda index: (arrivals[index].time, index))
     position = num_events = 0
@@ -101,14 +103,16 @@ def drive(network: Network, arrivals: Sequence[Arrival], inspect: Callable[[int]
         if position < len(order) and arrivals[order[position]].time <= due:
             index = order[position]
             position += 1
-            network.start(arrivals[index].time, arrivals[index].size, arrivals[index].usage, _note(ends, index))
+            network.start(
+                arrivals[index].time, arrivals[index].size, arrivals[index].usage, _end_time_recorder(ends, index)
+            )
         elif due < float("inf"):
             network.advance(due)
         else:
             return ends
 
 
-def _note(ends: list[float], index: int) -> Callable[[float], None]:
+def _end_time_recorder(ends: list[float], index: int) -> Callable[[float], None]:
     def done(now: float) -> None:
         ends[index] = now
 

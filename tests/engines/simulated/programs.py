@@ -25,7 +25,7 @@ STEPS = 3
 
 
 def program(function: Program) -> Program:
-    """Enter a program under its own name."""
+    """Register a program under its function name."""
     PROGRAMS[function.__name__] = function
     return function
 
@@ -132,7 +132,7 @@ def ddp_no_sync(rank: int, size: int) -> Any:
     return losses, weights(model)
 
 
-def hooked(register: Callable[[DistributedDataParallel], None], bucket_cap_mb: float = 0.001) -> Program:
+def ddp_with_hook(register: Callable[[DistributedDataParallel], None], bucket_cap_mb: float = 0.001) -> Program:
     def run(rank: int, size: int) -> Any:
         model = DistributedDataParallel(Net(), bucket_cap_mb=bucket_cap_mb)
         register(model)
@@ -148,9 +148,9 @@ def power_sgd(model: DistributedDataParallel) -> None:
     model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
-PROGRAMS["ddp_hook_all_reduce"] = hooked(lambda m: m.register_comm_hook(None, default_hooks.allreduce_hook))
-PROGRAMS["ddp_hook_fp16"] = hooked(lambda m: m.register_comm_hook(None, default_hooks.fp16_compress_hook))
-PROGRAMS["ddp_hook_power_sgd"] = hooked(power_sgd, bucket_cap_mb=25)  # several buckets deadlock on gloo itself
+PROGRAMS["ddp_hook_all_reduce"] = ddp_with_hook(lambda m: m.register_comm_hook(None, default_hooks.allreduce_hook))
+PROGRAMS["ddp_hook_fp16"] = ddp_with_hook(lambda m: m.register_comm_hook(None, default_hooks.fp16_compress_hook))
+PROGRAMS["ddp_hook_power_sgd"] = ddp_with_hook(power_sgd, bucket_cap_mb=25)  # several buckets deadlock on gloo itself
 
 
 @program
@@ -171,7 +171,7 @@ def ddp_join(rank: int, size: int) -> Any:
 
 @program
 def zero_redundancy(rank: int, size: int) -> Any:
-    from torch.distributed.optim import ZeroRedundancyOptimizer  # warns of its own parts when it is loaded
+    from torch.distributed.optim import ZeroRedundancyOptimizer  # emits warnings on import
 
     model = DistributedDataParallel(Net())
     optimizer = ZeroRedundancyOptimizer(model.parameters(), optimizer_class=torch.optim.Adam, lr=0.01)
@@ -285,7 +285,7 @@ PROGRAMS["pipeline_interleaved"] = pipeline(ScheduleInterleaved1F1B, stages_per_
 
 @program
 def checkpointed(rank: int, size: int) -> Any:
-    """Save a sharded model, load it into another one, go on."""
+    """Save a sharded model, load it into another one and resume training."""
     folders: list[Any] = [tempfile.mkdtemp() if rank == 0 else None]
     dist.broadcast_object_list(folders, src=0)
     mesh = init_device_mesh("cpu", (size,))

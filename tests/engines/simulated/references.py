@@ -1,7 +1,8 @@
-"""What real gloo gives: `python -m tests.engines.simulated.references OUT` leaves `OUT/<world size>/<rank>.pt`.
+"""Computes reference results on real gloo.
 
-Processes are forked from one that has everything imported, since importing is most of their work. Examples run the
-same way; what rank r printed is in `OUT/<world size>/<example>.<r>.txt`.
+`python -m tests.engines.simulated.references OUT` writes `OUT/<world size>/<rank>.pt`. Ranks are forked after all
+imports, which dominate their run time. Examples run the same way, and the output of rank r goes to `OUT/<world
+size>/<example>.<r>.txt`.
 """
 
 import faulthandler
@@ -19,10 +20,10 @@ ROOT = Path(__file__).parents[3]
 EXAMPLES = ("ddp", "fsdp2", "tensor_parallel", "pipeline_1f1b")
 SIZES = (2, 4)
 IMPORTS = ("torch.distributed.fsdp", "torch.distributed.tensor.parallel", "torch.distributed.pipelining")
-PATIENCE = 110  # seconds for all ranks of one world; chosen, several times what they take
+TIMEOUT = 110  # seconds per world size; several times the usual duration
 
 
-def in_processes(size: int, body: Callable[[int], None]) -> None:
+def run_in_processes(size: int, body: Callable[[int], None]) -> None:
     """Fork `size` ranks with torchrun's variables and wait for them; SystemExit when one fails or hangs."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -35,7 +36,7 @@ def in_processes(size: int, body: Callable[[int], None]) -> None:
             continue
         code = 1
         try:
-            faulthandler.dump_traceback_later(PATIENCE, exit=True)
+            faulthandler.dump_traceback_later(TIMEOUT, exit=True)
             local = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size}
             os.environ.update({name: str(value) for name, value in local.items()})
             os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
@@ -44,27 +45,27 @@ def in_processes(size: int, body: Callable[[int], None]) -> None:
         except BaseException:
             traceback.print_exc()
         finally:
-            leave(code)
+            flush_and_exit(code)
     failed = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
     if any(failed):
         raise SystemExit(f"gloo with {size} ranks ended with {failed}")
 
 
-def leave(code: int) -> None:
-    """End the process here and now, with all that was printed."""
+def flush_and_exit(code: int) -> None:
+    """Flush the output and exit immediately."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
-def example(name: str, out: Path, rank: int) -> None:
+def run_example(name: str, out: Path, rank: int) -> None:
     """Run an example as a rank, with its output in a file."""
     import torch.distributed as dist
 
     path = ROOT / "examples" / f"{name}.py"
     sys.argv[:] = [str(path)]
-    sys.stdout = (out / f"{name}.{rank}.txt").open("w")  # for good: the process ends with the example
-    dist.destroy_process_group = lambda: leave(0)  # its own end now and then waits for peers that are gone
+    sys.stdout = (out / f"{name}.{rank}.txt").open("w")  # never restored: the process exits with the example
+    dist.destroy_process_group = lambda: flush_and_exit(0)  # the real one sometimes hangs on exited peers
     runpy.run_path(str(path), run_name="__main__")
 
 
@@ -72,7 +73,7 @@ def main(out: Path, names: Sequence[str]) -> None:
     import torch
 
     from geartrain.common.torch_compat import SLOW_IMPORTS
-    from tests.engines.simulated import two_worlds
+    from tests.engines.simulated import run_cases
 
     for module in (*IMPORTS, *SLOW_IMPORTS):
         importlib.import_module(module)
@@ -80,9 +81,9 @@ def main(out: Path, names: Sequence[str]) -> None:
     warnings.simplefilter("ignore")
     for size in SIZES:
         (out / str(size)).mkdir(parents=True, exist_ok=True)
-        in_processes(size, lambda _: two_worlds.main(out / str(size), list(names)))  # noqa: B023
+        run_in_processes(size, lambda _: run_cases.main(out / str(size), list(names)))  # noqa: B023
         for name in () if names else EXAMPLES:
-            in_processes(size, lambda rank: example(name, out / str(size), rank))  # noqa: B023
+            run_in_processes(size, lambda rank: run_example(name, out / str(size), rank))  # noqa: B023
 
 
 if __name__ == "__main__":

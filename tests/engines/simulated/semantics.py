@@ -1,7 +1,7 @@
-"""What `torch.distributed` does beside moving numbers: errors, timeouts, stores, threads, sparse tensors, state dicts.
+"""Cases for `torch.distributed` errors, timeouts, stores, threads, sparse tensors and state dicts.
 
-Each case makes a group of its own, since gloo's connections do not survive some of the errors. Texts of errors are not
-compared, but their kinds are.
+Each case creates its own group, since some errors break gloo's connections. Exception types are compared, but messages
+are not.
 """
 
 import os
@@ -34,7 +34,7 @@ def case(function: Case) -> Case:
     return function
 
 
-def kind_of_error(call: Callable[[], Any]) -> str:
+def error_type_name(call: Callable[[], Any]) -> str:
     try:
         call()
     except Exception as error:
@@ -47,7 +47,7 @@ def kind_of_error(call: Callable[[], Any]) -> str:
 
 @case
 def sparse_all_reduce(rank: int, size: int) -> Any:
-    """Ranks bring different places, one brings none."""
+    """Ranks contribute different indices, and one contributes none."""
     places = [[0, rank, rank]] if rank else [[]]
     given = torch.sparse_coo_tensor(places, torch.ones(len(places[0]), 2), (size + 1, 2), check_invariants=True)
     dist.all_reduce(given)
@@ -92,30 +92,30 @@ def chained_futures(rank: int, size: int) -> Any:
 
 
 @case
-def gloo_refuses_uneven_shares(rank: int, size: int) -> Any:
+def uneven_all_gather_raises(rank: int, size: int) -> Any:
     group = dist.new_group(list(range(size)))
     outputs = [torch.zeros(other + 1) for other in range(size)]
-    return kind_of_error(lambda: dist.all_gather(outputs, torch.ones(rank + 1), group=group))
+    return error_type_name(lambda: dist.all_gather(outputs, torch.ones(rank + 1), group=group))
 
 
 @case
-def a_collective_on_a_distributed_tensor_is_refused(rank: int, size: int) -> Any:
+def collective_on_dtensor_raises(rank: int, size: int) -> Any:
     whole = torch.arange(2.0 * size).view(size, 2)
     shared = distribute_tensor(whole, init_device_mesh("cpu", (size,)), [Shard(0)])
-    return kind_of_error(lambda: dist.all_reduce(shared))
+    return error_type_name(lambda: dist.all_reduce(shared))
 
 
 @case
-def a_timeout_is_an_error_on_who_waits(rank: int, size: int) -> Any:
+def timeout_raises_on_waiting_ranks(rank: int, size: int) -> Any:
     group = dist.new_group(list(range(size)), timeout=timedelta(seconds=0.5))
     if rank == size - 1:
         time.sleep(1.5)
         return None
-    return kind_of_error(lambda: dist.all_reduce(torch.ones(1), group=group))
+    return error_type_name(lambda: dist.all_reduce(torch.ones(1), group=group))
 
 
 @case
-def a_monitored_barrier_names_who_is_missing(rank: int, size: int) -> Any:
+def monitored_barrier_names_missing_rank(rank: int, size: int) -> Any:
     group = dist.new_group(list(range(size)))
     if rank == size - 1:
         time.sleep(1)
@@ -128,8 +128,8 @@ def a_monitored_barrier_names_who_is_missing(rank: int, size: int) -> Any:
 
 
 @case
-def stores_of_ones_own(rank: int, size: int) -> Any:
-    """A file's name comes from rank 0, a port is free for the moment."""
+def user_created_stores(rank: int, size: int) -> Any:
+    """Rank 0 broadcasts a file name and a currently free port."""
     given = [tempfile.mktemp(), int(os.environ["MASTER_PORT"]) + 1] if rank == 0 else [None, None]
     dist.broadcast_object_list(given)
     file = dist.FileStore(given[0], size)
@@ -145,7 +145,7 @@ def stores_of_ones_own(rank: int, size: int) -> Any:
 
 @case
 def collectives_from_threads(rank: int, size: int) -> Any:
-    """One thread communicates while the program does, on a group of its own."""
+    """A second thread communicates on its own group, concurrently with the main thread."""
     group = dist.new_group(list(range(size)))
     total = torch.tensor([float(rank)])
     with ThreadPoolExecutor(1) as pool:
@@ -158,7 +158,7 @@ def collectives_from_threads(rank: int, size: int) -> Any:
 
 @case
 def full_state_dicts(rank: int, size: int) -> Any:
-    """Gathered on all, and given to all by rank 0."""
+    """Gather a full state dict on all ranks, then load one by broadcasting from rank 0."""
     torch.manual_seed(0)
     model = nn.Linear(4, 3)
     fully_shard(model, mesh=init_device_mesh("cpu", (size,)))
@@ -182,7 +182,7 @@ def asynchronous_checkpoint(rank: int, size: int) -> Any:
 
 
 @case
-def loss_on_split_logits(rank: int, size: int) -> Any:
+def loss_on_sharded_logits(rank: int, size: int) -> Any:
     torch.manual_seed(0)
     mesh = init_device_mesh("cpu", (size,))
     head = parallelize_module(nn.Linear(8, 4 * size), mesh, ColwiseParallel(use_local_output=False))

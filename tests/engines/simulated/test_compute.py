@@ -1,4 +1,4 @@
-"""What computing costs on the virtual clock: by hand for a roofline, by factor for slow devices, by seed for jitter."""
+"""Tests simulated compute time: roofline values, slow devices and seeded jitter."""
 
 from typing import Any
 
@@ -10,11 +10,11 @@ from geartrain.perf.capture import accounting
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides, Straggler
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.compute.compute import Constant, Roofline, Work
+from geartrain.perf.compute.compute import ConstantCompute, OpCost, Roofline
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")  # V100s: 15.7 TFLOP/s in fp32, 900 GB/s
-FLOPS, MEMORY_RATE = 15.7e12, 900e9
+FLOPS, MEMORY_BANDWIDTH = 15.7e12, 900e9
 
 
 def simulated(main: Any, cluster: Cluster = CLUSTER, workers: int = 1, **options: Any) -> Any:
@@ -22,29 +22,29 @@ def simulated(main: Any, cluster: Cluster = CLUSTER, workers: int = 1, **options
     return SimulatedEngine(model).run(main, cluster, workers=workers, **options).results
 
 
-def overridden(**override: Any) -> Cluster:
+def cluster_with_override(**override: Any) -> Cluster:
     return CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(**override),))})
 
 
-def product(ctx: Context) -> float:
+def time_matmul(ctx: Context) -> float:
     left, right = torch.empty(512, 1024, device=ctx.device), torch.empty(1024, 2048, device=ctx.device)
     before = ctx.clock.now()
     left @ right
     return ctx.clock.now() - before
 
 
-def test_a_product_is_bound_by_arithmetic():
-    assert simulated(product) == [pytest.approx(2 * 512 * 1024 * 2048 / FLOPS, rel=1e-9)]
+def test_matmul_is_compute_bound():
+    assert simulated(time_matmul) == [pytest.approx(2 * 512 * 1024 * 2048 / FLOPS, rel=1e-9)]
 
 
-def test_a_sum_is_bound_by_memory():
+def test_addition_is_memory_bound():
     def main(ctx: Context) -> float:
         x, y = torch.zeros(1_000_000), torch.zeros(1_000_000)
         before = ctx.clock.now()
         x + y
         return ctx.clock.now() - before
 
-    assert simulated(main) == [pytest.approx(3 * 4e6 / MEMORY_RATE, rel=1e-9)]
+    assert simulated(main) == [pytest.approx(3 * 4e6 / MEMORY_BANDWIDTH, rel=1e-9)]
 
 
 def test_forward_and_backward_are_charged_as_they_run():
@@ -67,12 +67,12 @@ def test_forward_and_backward_are_charged_as_they_run():
 
 
 def test_a_slow_device_takes_twice_the_time_and_others_do_not():
-    base = simulated(product, workers=2)
-    slowed = simulated(product, overridden(node=1, speed=0.5), workers=2)
+    base = simulated(time_matmul, workers=2)
+    slowed = simulated(time_matmul, cluster_with_override(node=1, speed=0.5), workers=2)
     assert slowed == [base[0], pytest.approx(2 * base[1], rel=1e-12)]
 
 
-def test_devices_of_one_name_are_priced_each_by_its_own_rates():
+def test_devices_with_same_name_use_their_own_flops():
     (group,) = CLUSTER.nodes
     slow = group.device.model_copy(update={"flops": {"fp32": FLOPS / 4}})
     both = (
@@ -80,41 +80,41 @@ def test_devices_of_one_name_are_priced_each_by_its_own_rates():
         group.model_copy(update={"name": "slow", "device": slow}),
     )
     mixed = CLUSTER.model_copy(update={"nodes": both})
-    fast, slower = simulated(product, mixed, workers=2)
-    assert fast == simulated(product)[0]
+    fast, slower = simulated(time_matmul, mixed, workers=2)
+    assert fast == simulated(time_matmul)[0]
     assert slower > 2 * fast
 
 
-def steps(ctx: Context) -> list[float]:
+def time_steps(ctx: Context) -> list[float]:
     found = []
     for step in range(200):
         ctx.mark_step(step, "begin")
-        found.append(product(ctx))
+        found.append(time_matmul(ctx))
         ctx.mark_step(step, "end")
     return found
 
 
 def test_jitter_is_drawn_per_step_and_by_seed():
-    cluster = overridden(node="all", jitter=0.1)
-    first, again, other = (simulated(steps, cluster, 2, seed=seed, meta=True) for seed in (3, 3, 4))
+    cluster = cluster_with_override(node="all", jitter=0.1)
+    first, again, other = (simulated(time_steps, cluster, 2, seed=seed, meta=True) for seed in (3, 3, 4))
     assert first == again != other
     assert first[0] != first[1]
-    mean = simulated(product, meta=True)[0]
+    mean = simulated(time_matmul, meta=True)[0]
     assert sum(first[0]) / 200 == pytest.approx(mean, rel=0.05)  # 0.1 / sqrt(200) is 0.007: seven deviations
     assert len(set(first[0])) == 200
 
 
-def test_a_straggler_is_slow_now_and_then():
-    cluster = overridden(node=0, straggler=Straggler(probability=0.25, factor=4.0))
-    (found,) = simulated(steps, cluster, meta=True)
-    mean = simulated(product, meta=True)[0]
+def test_straggler_is_slow_with_given_probability():
+    cluster = cluster_with_override(node=0, straggler=Straggler(probability=0.25, factor=4.0))
+    (found,) = simulated(time_steps, cluster, meta=True)
+    mean = simulated(time_matmul, meta=True)[0]
     slow = sum(time == pytest.approx(4 * mean, rel=1e-9) for time in found)
     assert slow + sum(time == pytest.approx(mean, rel=1e-9) for time in found) == 200
     assert 25 <= slow <= 75  # 50 are expected, with a deviation of 6
 
 
 def test_meta_tensors_cost_what_real_ones_cost():
-    assert simulated(product) == simulated(product, meta=True)
+    assert simulated(time_matmul) == simulated(time_matmul, meta=True)
 
 
 def test_constant_counts_kernels_and_no_model_is_free():
@@ -124,38 +124,38 @@ def test_constant_counts_kernels_and_no_model_is_free():
         (x + 1).view(2, 4).mul_(2)
         return ctx.clock.now() - before
 
-    assert simulated(main, compute=Constant(1.0)) == [2.0]  # views run no kernel
+    assert simulated(main, compute=ConstantCompute(1.0)) == [2.0]  # views run no kernel
     assert simulated(main, compute=None) == [0.0]
 
 
-def test_work_that_is_only_said_and_work_that_shall_be_free():
+def test_explicit_charges_take_time_and_uncharged_ops_do_not():
     def main(ctx: Context) -> Any:
-        accounting.charge(Work("pretended", flop=FLOPS, nbytes=0.0))
+        accounting.charge(OpCost("pretended", flop=FLOPS, nbytes=0.0))
         told = ctx.clock.now()
         with accounting.uncharged():
-            product(ctx)
+            time_matmul(ctx)
         return told, ctx.clock.now()
 
     assert simulated(main) == [(1.0, 1.0)]
 
 
-def test_lanes_are_charged_too():
+def test_background_tasks_take_compute_time():
     def main(ctx: Context) -> float:
-        ctx.spawn(lambda: [product(ctx) for _ in range(3)] and None, "computes").join()
+        ctx.spawn(lambda: [time_matmul(ctx) for _ in range(3)] and None, "computes").join()
         return ctx.clock.now()
 
-    assert simulated(main, compute=Constant(1.0))[0] >= 3.0
+    assert simulated(main, compute=ConstantCompute(1.0))[0] >= 3.0
 
 
-def test_where_no_steps_are_marked_the_pace_is_drawn_after_every_wait():
+def test_speed_is_resampled_after_each_wait_without_step_marks():
     def main(ctx: Context) -> list[float]:
         took = []
         for _ in range(12):
-            took.append(product(ctx))
+            took.append(time_matmul(ctx))
             torch.distributed.barrier(group=ctx.workers)
         return took
 
-    cluster = overridden(node=0, straggler=Straggler(probability=0.5, factor=4.0))
+    cluster = cluster_with_override(node=0, straggler=Straggler(probability=0.5, factor=4.0))
     slow, steady = simulated(main, cluster, workers=2)
     even = min(slow)
     assert steady == [pytest.approx(even)] * 12

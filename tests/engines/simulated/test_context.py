@@ -1,4 +1,4 @@
-"""The simulated rank's context: groups, services, lanes, queues and deadlines; times written down by hand."""
+"""Tests the simulated context: groups, services, background tasks, queues and deadlines."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,16 +9,16 @@ import torch.distributed as dist
 
 from geartrain.common.errors import DeadlockError, RankFailed, RunError
 from geartrain.common.torch_compat import default_store
-from geartrain.distributed.collectives.messages import post_send
+from geartrain.distributed.collectives.p2p import post_send
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.log import RunRecord
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
 LATENCY = 50e-6
-RATE = 10e9 / 8
+BANDWIDTH = 10e9 / 8
 
 
 def simulated(main: Any, workers: int = 2, **options: Any) -> RunRecord:
@@ -52,12 +52,12 @@ def test_services_are_outside_the_default_world():
         got = [ctx.recv_any(x, ctx.everyone) for _ in range(2)]
         return sorted(got), x.item(), dist.is_initialized(), ctx.everyone.size()
 
-    record = simulated(main, 2, services=[ServicePlace("server")])
+    record = simulated(main, 2, services=[ServicePlacement("server")])
     assert record.results == [(2.0, 2, 2), (2.0, 2, 2), ([0, 1], 2.0, False, 3)]
     assert [log.role for log in record.logs] == ["worker", "worker", "server"]
 
 
-def test_a_message_takes_its_bytes_over_the_rate_and_one_latency():
+def test_message_time_is_size_over_bandwidth_plus_latency():
     def main(ctx: Context) -> float:
         x = torch.zeros(1_000_000)
         if ctx.rank == 0:
@@ -67,11 +67,11 @@ def test_a_message_takes_its_bytes_over_the_rate_and_one_latency():
         return ctx.clock.now()
 
     sent, received = simulated(main).results
-    assert sent == pytest.approx(4e6 / RATE, rel=1e-9)
-    assert received == pytest.approx(4e6 / RATE + LATENCY, rel=1e-9)
+    assert sent == pytest.approx(4e6 / BANDWIDTH, rel=1e-9)
+    assert received == pytest.approx(4e6 / BANDWIDTH + LATENCY, rel=1e-9)
 
 
-def test_queue_gives_in_order_and_a_deadline_loses_nothing():
+def test_queue_is_fifo_and_timeout_drops_nothing():
     def main(ctx: Context) -> Any:
         queue = ctx.queue()
 
@@ -110,7 +110,7 @@ def test_a_receiver_can_be_waited_for_with_a_deadline():
     assert simulated(main).results[0] == (None, 0, [(1, 1.0), (1, 2.0)], 2.0)
 
 
-def test_wait_any_takes_the_first_and_the_lowest_of_a_tie():
+def test_wait_any_returns_earliest_then_lowest_index():
     def main(ctx: Context) -> Any:
         lanes = [ctx.spawn(lambda t=t: ctx.clock.sleep(t), f"lane{t}") for t in (3.0, 1.0, 1.0)]
         first = ctx.wait_any(lanes)
@@ -121,7 +121,7 @@ def test_wait_any_takes_the_first_and_the_lowest_of_a_tie():
     assert simulated(main, 1).results == [(1, 1.0, 0, None, 0, 3.0)]
 
 
-def test_memory_is_shared_by_the_lanes_of_a_rank_and_not_by_ranks():
+def test_shared_tensor_is_shared_within_rank_only():
     def main(ctx: Context) -> Any:
         x = ctx.shared("x", torch.zeros(2))
         ctx.spawn(lambda: ctx.shared("x", torch.ones(5)).add_(ctx.rank + 1), "adds").join()
@@ -141,7 +141,7 @@ def test_random_streams_belong_to_rank_and_purpose_and_seed():
     assert len(set(drawn)) == len(drawn) and all(result[0] for result in first.results)
 
 
-def test_lanes_communicate_on_groups_of_their_own_beside_the_main_program():
+def test_background_tasks_communicate_concurrently_on_own_groups():
     def main(ctx: Context) -> Any:
         group = ctx.group([0, 1])
         total = torch.zeros(1)
@@ -179,7 +179,7 @@ def test_steps_spans_and_counts_reach_the_record():
     assert log.counts == {"bytes saved": 10} and log.end == 2.0
 
 
-def test_a_deadlock_between_lanes_names_them_and_the_step():
+def test_deadlock_report_names_background_tasks():
     def main(ctx: Context) -> None:
         ctx.mark_step(7, "begin")
         lane = ctx.spawn(lambda: ctx.queue().get(), "collector")
@@ -192,7 +192,7 @@ def test_a_deadlock_between_lanes_names_them_and_the_step():
     assert "lane collector" in message and "test_context.py" in message
 
 
-def test_meta_tensors_take_the_same_time_without_numbers():
+def test_meta_tensors_take_same_time_as_real_tensors():
     def main(ctx: Context) -> float:
         x = torch.zeros(1000, device=ctx.device)
         dist.all_reduce(x, group=ctx.workers)
@@ -205,11 +205,11 @@ def test_meta_tensors_take_the_same_time_without_numbers():
     assert simulated(main).results == simulated(main, meta=True).results
 
 
-# --- programs that do nothing but look --------------------------------------------------------------------------------
+# --- busy-polling programs ---
 
 
-def later(ctx: Context, action: Callable[[], object]) -> object:
-    """A lane that does something at t = 1."""
+def spawn_delayed(ctx: Context, action: Callable[[], object]) -> object:
+    """Spawn a background task that calls `action` at t = 1."""
 
     def act() -> None:
         ctx.clock.sleep(1.0)
@@ -218,39 +218,39 @@ def later(ctx: Context, action: Callable[[], object]) -> object:
     return ctx.spawn(act, "later")
 
 
-def look_at_the_clock(ctx: Context) -> None:
+def poll_clock(ctx: Context) -> None:
     while ctx.clock.now() < 1.0:
         pass
 
 
-def look_into_a_queue(ctx: Context) -> None:
+def poll_queue(ctx: Context) -> None:
     queue = ctx.queue()
-    later(ctx, lambda: queue.put(None))
+    spawn_delayed(ctx, lambda: queue.put(None))
     while not queue.ready():
         pass
 
 
-def look_for_the_end_of_a_lane(ctx: Context) -> None:
-    lane: Any = later(ctx, lambda: None)
+def poll_background_task(ctx: Context) -> None:
+    lane: Any = spawn_delayed(ctx, lambda: None)
     while not lane.ready():
         pass
 
 
-def sleep_for_no_time_until_a_list_is_filled(ctx: Context) -> None:
+def poll_with_zero_sleep(ctx: Context) -> None:
     found: list[None] = []
-    later(ctx, lambda: found.append(None))
+    spawn_delayed(ctx, lambda: found.append(None))
     while not found:
         ctx.clock.sleep(0.0)
 
 
-def wait_without_waiting(ctx: Context) -> None:
+def poll_wait_any(ctx: Context) -> None:
     queue = ctx.queue()
-    later(ctx, lambda: queue.put(None))
+    spawn_delayed(ctx, lambda: queue.put(None))
     while ctx.wait_any([queue], deadline=ctx.clock.now()) is None:
         pass
 
 
-def look_whether_an_operation_succeeded(ctx: Context) -> None:
+def poll_work(ctx: Context) -> None:
     if ctx.rank == 1:
         ctx.clock.sleep(1.0)
     work: Any = dist.all_reduce(torch.ones(1), async_op=True)
@@ -258,7 +258,7 @@ def look_whether_an_operation_succeeded(ctx: Context) -> None:
         pass
 
 
-def look_at_the_store(ctx: Context) -> None:
+def poll_store(ctx: Context) -> None:
     store = default_store()
     if ctx.rank == 1:
         ctx.clock.sleep(1.0)
@@ -271,16 +271,16 @@ def look_at_the_store(ctx: Context) -> None:
 @pytest.mark.parametrize(
     "looks",
     [
-        look_at_the_clock,
-        look_into_a_queue,
-        look_for_the_end_of_a_lane,
-        sleep_for_no_time_until_a_list_is_filled,
-        wait_without_waiting,
-        look_whether_an_operation_succeeded,
-        look_at_the_store,
+        poll_clock,
+        poll_queue,
+        poll_background_task,
+        poll_with_zero_sleep,
+        poll_wait_any,
+        poll_work,
+        poll_store,
     ],
 )
-def test_who_does_nothing_but_look_sees_it_happen(looks):
+def test_busy_poll_observes_event(looks):
     def main(ctx: Context) -> float:
         looks(ctx)
         return ctx.clock.now()
@@ -289,7 +289,7 @@ def test_who_does_nothing_but_look_sees_it_happen(looks):
 
 
 @pytest.mark.timeout(20)
-def test_looks_that_nobody_can_end_are_a_deadlock_even_where_all_look():
+def test_all_ranks_polling_forever_is_a_deadlock():
     def main(ctx: Context) -> None:
         work: Any = dist.irecv(torch.ones(1), src=1 - ctx.rank)
         while not work.is_completed():
@@ -300,7 +300,7 @@ def test_looks_that_nobody_can_end_are_a_deadlock_even_where_all_look():
 
 
 @pytest.mark.timeout(20)
-def test_a_look_that_watches_the_clock_may_end_by_itself():
+def test_poll_with_clock_timeout_terminates():
     def main(ctx: Context) -> float:
         work: Any = dist.irecv(torch.ones(1), src=1 - ctx.rank)
         while not work.is_completed() and ctx.clock.now() < 60.0:
@@ -311,7 +311,7 @@ def test_a_look_that_watches_the_clock_may_end_by_itself():
 
 
 @pytest.mark.timeout(20)
-def test_an_exception_whose_text_cannot_be_made_ends_the_run():
+def test_exception_with_failing_str_ends_run():
     class Mute(Exception):
         def __str__(self) -> str:
             raise ValueError
@@ -325,7 +325,7 @@ def test_an_exception_whose_text_cannot_be_made_ends_the_run():
         simulated(main)
 
 
-def test_a_worker_that_ended_is_blamed_also_where_a_servers_lane_waits_for_it():
+def test_exited_worker_is_blamed_when_server_task_waits_for_it():
     def main(ctx: Context) -> None:
         x = torch.zeros(1)
         if ctx.role == "server":
@@ -341,14 +341,14 @@ def test_a_worker_that_ended_is_blamed_also_where_a_servers_lane_waits_for_it():
             dist.recv(x, group=ctx.everyone, group_src=2)
 
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it") as caught:
-        simulated(main, services=[ServicePlace("server")])
+        simulated(main, services=[ServicePlacement("server")])
     assert "rank 2 lane serve  waits in recv from rank 1" in str(caught.value)
     assert caught.value.rank == 1
 
 
 @pytest.mark.parametrize("late", [0, 1])
-def test_an_all_to_all_of_unlike_shares_takes_what_its_busiest_wire_takes_whoever_comes_first(late):
-    """Rank 0 gives each rank 1,000 numbers, rank 1 gives each a million."""
+def test_uneven_all_to_all_time_follows_busiest_link_in_any_entry_order(late):
+    """Rank 0 sends 1,000 elements to each rank, and rank 1 sends a million."""
 
     def main(ctx: Context) -> float:
         if ctx.rank == late:
@@ -359,11 +359,11 @@ def test_an_all_to_all_of_unlike_shares_takes_what_its_busiest_wire_takes_whoeve
         return ctx.clock.now()
 
     record = simulated(main)
-    assert record.results == pytest.approx([1e-3 + LATENCY + 4e6 / RATE] * 2)
+    assert record.results == pytest.approx([1e-3 + LATENCY + 4e6 / BANDWIDTH] * 2)
     assert [(log.ops[0].nbytes, log.ops[0].messages) for log in record.logs] == [(4_000, 1), (4_000_000, 1)]
 
 
-def test_a_message_to_a_rank_that_is_not_there():
+def test_send_to_nonexistent_rank_raises():
     def send(ctx: Context) -> None:
         post_send(torch.ones(1), 2, ctx.workers, 0)
 

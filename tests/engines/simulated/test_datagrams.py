@@ -1,12 +1,12 @@
-"""Datagrams under the virtual clock: nobody waits to send, batches arrive in order, times written down by hand."""
+"""Tests the ordering and timing of simulated datagrams against hand-computed values."""
 
 import numpy as np
 
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 
-LATENCY, RATE = 50e-6, 10e9 / 8
+LATENCY, BANDWIDTH = 50e-6, 10e9 / 8
 CLUSTER = load_cluster("ethernet-10g")
 
 
@@ -18,7 +18,7 @@ def packets(count, size, value):
     return np.full((count, size), value, np.uint8)
 
 
-def test_a_sender_goes_on_at_once_and_batches_come_in_order():
+def test_send_does_not_block_and_batches_arrive_in_order():
     def main(ctx):
         endpoint = ctx.datagrams(1000)
         if ctx.rank == 0:
@@ -33,10 +33,10 @@ def test_a_sender_goes_on_at_once_and_batches_come_in_order():
     sent, (came, (end,)) = simulated(main).results
     assert sent == 0
     assert came == [(1, (10, 1000)), (2, (10, 1000))]
-    assert abs(end - (20_000 / RATE + LATENCY)) < 1e-12
+    assert abs(end - (20_000 / BANDWIDTH + LATENCY)) < 1e-12
 
 
-def test_one_deadline_is_one_moment_and_nothing_is_lost_by_it():
+def test_receive_returns_at_deadline_without_dropping_packets():
     def main(ctx):
         endpoint = ctx.datagrams(1000)
         if ctx.rank == 0:
@@ -52,7 +52,7 @@ def test_one_deadline_is_one_moment_and_nothing_is_lost_by_it():
     assert late == [[[7] * 8]] and 1.0 < end < 1.001
 
 
-def test_a_switch_sends_to_all_at_once_and_packets_of_one_length_come_together():
+def test_switch_multicasts_in_parallel_and_equal_sizes_are_batched():
     def main(ctx):
         endpoint = ctx.datagrams(1000)
         if ctx.role == "switch":
@@ -62,14 +62,14 @@ def test_a_switch_sends_to_all_at_once_and_packets_of_one_length_come_together()
         ctx.clock.sleep(1.0)  # both batches wait in the inbox
         return [batch.shape for batch in endpoint.receive()], ctx.clock.now()
 
-    record = simulated(main, 3, [ServicePlace("switch", "switch")])
+    record = simulated(main, 3, [ServicePlacement("switch", "switch")])
     assert record.results[:3] == [([(100, 1000), (2, 8)], 1.0)] * 3
     first, second = record.logs[3].ops
     assert (first.nbytes, first.messages, second.nbytes, second.messages) == (300_000, 300, 48, 6)
-    assert abs(first.done - 100_000 / RATE) < 1e-12, "each worker has a link of its own"
+    assert abs(first.done - 100_000 / BANDWIDTH) < 1e-12, "each worker has a link of its own"
 
 
-def test_what_is_sent_in_an_operation_is_counted_in_it():
+def test_packets_are_counted_in_enclosing_operation():
     def main(ctx):
         endpoint = ctx.datagrams(1000)
         with endpoint.operation("all_reduce", 5000, range(2)):
@@ -80,5 +80,5 @@ def test_what_is_sent_in_an_operation_is_counted_in_it():
     for log in record.logs:
         (op,) = log.ops
         assert (op.kind, op.nbytes, op.messages, op.size, op.peers) == ("all_reduce", 5000, 5, 5000, (0, 1))
-        assert abs(op.done - (5000 / RATE + LATENCY)) < 1e-12
+        assert abs(op.done - (5000 / BANDWIDTH + LATENCY)) < 1e-12
     assert record.logs[0].ops[0].key == record.logs[1].ops[0].key

@@ -1,4 +1,4 @@
-"""Whatever goes wrong ends within seconds, says who stands where and why, and leaves the process as it was."""
+"""Tests that failed simulations end quickly, explain the cause and restore the process state."""
 
 import logging
 import os
@@ -15,13 +15,13 @@ import torch
 
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, RankFailed, ScriptError
 from geartrain.engines.simulated.core import scheduler
-from geartrain.engines.simulated.script import start
-from geartrain.perf.compute.compute import Constant
+from geartrain.engines.simulated.script import processes
+from geartrain.perf.compute.compute import ConstantCompute
 from geartrain.perf.trace.log import RunRecord
 
 pytestmark = pytest.mark.timeout(60)
 
-BEGIN = """
+PREAMBLE = """
 import sys, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
@@ -65,27 +65,27 @@ def line_of(text: str, fragment: str) -> int:
     return next(number for number, line in enumerate(text.splitlines(), 1) if fragment in line)
 
 
-ROUNDS_BEGIN = f"{BEGIN}for step in range(5):\n"
+LOOP_PREAMBLE = f"{PREAMBLE}for step in range(5):\n"
 
-CYCLE = f"{BEGIN}dist.recv(x, src=(rank - 1) % size)\ndist.send(x, dst=(rank + 1) % size)\n"
-SKIPPED_LAST = f"{ROUNDS_BEGIN}    if rank != 1 or step != 4:\n        dist.all_reduce(x)\ndist.recv(x)\n"
-EARLY = f"{BEGIN}dist.barrier()\nif rank == 2:\n    sys.exit()\ndist.all_reduce(x)\n"
-LONE_SEND = f"{BEGIN}if rank == 0:\n    dist.send(x, dst=1, tag=3)\nif rank == 1:\n    dist.recv(x, src=0, tag=4)\n"
-ROUNDS = f"{ROUNDS_BEGIN}    if rank != 1 or step != 3:\n        dist.all_reduce(x)\n    dist.barrier()\n"
-EXTRA = f"{ROUNDS_BEGIN}    if rank == 2 and step == 3:\n        dist.broadcast(x, 0)\n    dist.barrier()\n"
-SHAPE = f"{BEGIN}x = torch.ones(4 - (rank == 2))\ndist.all_reduce(x)\n"
-DTYPE = f"{BEGIN}x = x if rank else x.int()\ndist.all_reduce(x)\n"
-HALF = f"{BEGIN}if rank == 2:\n    time.sleep(1)\ndist.all_reduce(x.half() if rank == 2 else x)\n"
-OPERATION = f"{BEGIN}dist.all_reduce(x, dist.ReduceOp.SUM if rank else dist.ReduceOp.MAX)\n"
-ROOT = f"{BEGIN}dist.broadcast(x, src=0 if rank else 1)\n"
-ORDER = f"{BEGIN}dist.all_reduce(x)\nif rank:\n    dist.barrier()\nelse:\n    dist.reduce(x, 0)\n"
-MESSAGE = f"{BEGIN}if rank == 0:\n    dist.send(x, dst=1)\nif rank == 1:\n    dist.recv(torch.ones(3), src=0)\n"
-SHARES = f"""{BEGIN}
+CYCLE = f"{PREAMBLE}dist.recv(x, src=(rank - 1) % size)\ndist.send(x, dst=(rank + 1) % size)\n"
+SKIPPED_LAST = f"{LOOP_PREAMBLE}    if rank != 1 or step != 4:\n        dist.all_reduce(x)\ndist.recv(x)\n"
+EARLY_EXIT = f"{PREAMBLE}dist.barrier()\nif rank == 2:\n    sys.exit()\ndist.all_reduce(x)\n"
+LONE_SEND = f"{PREAMBLE}if rank == 0:\n    dist.send(x, dst=1, tag=3)\nif rank == 1:\n    dist.recv(x, src=0, tag=4)\n"
+ROUNDS = f"{LOOP_PREAMBLE}    if rank != 1 or step != 3:\n        dist.all_reduce(x)\n    dist.barrier()\n"
+EXTRA = f"{LOOP_PREAMBLE}    if rank == 2 and step == 3:\n        dist.broadcast(x, 0)\n    dist.barrier()\n"
+SHAPE = f"{PREAMBLE}x = torch.ones(4 - (rank == 2))\ndist.all_reduce(x)\n"
+DTYPE = f"{PREAMBLE}x = x if rank else x.int()\ndist.all_reduce(x)\n"
+HALF = f"{PREAMBLE}if rank == 2:\n    time.sleep(1)\ndist.all_reduce(x.half() if rank == 2 else x)\n"
+OPERATION = f"{PREAMBLE}dist.all_reduce(x, dist.ReduceOp.SUM if rank else dist.ReduceOp.MAX)\n"
+ROOT = f"{PREAMBLE}dist.broadcast(x, src=0 if rank else 1)\n"
+ORDER = f"{PREAMBLE}dist.all_reduce(x)\nif rank:\n    dist.barrier()\nelse:\n    dist.reduce(x, 0)\n"
+MESSAGE = f"{PREAMBLE}if rank == 0:\n    dist.send(x, dst=1)\nif rank == 1:\n    dist.recv(torch.ones(3), src=0)\n"
+SPLIT_SIZES = f"""{PREAMBLE}
 gives = [torch.ones(1 + (rank == 1)) for _ in range(3)]
 dist.all_to_all([torch.ones(1) for _ in range(3)], gives)
 """
-RAISES = f"{BEGIN}def inner():\n    raise ValueError('bad number')\nif rank == 1:\n    inner()\ndist.barrier()\n"
-STATUS = f"{BEGIN}dist.all_reduce(x)\nif rank == 1:\n    sys.exit(3)\ndist.barrier()\n"
+RAISES = f"{PREAMBLE}def inner():\n    raise ValueError('bad number')\nif rank == 1:\n    inner()\ndist.barrier()\n"
+STATUS = f"{PREAMBLE}dist.all_reduce(x)\nif rank == 1:\n    sys.exit(3)\ndist.barrier()\n"
 
 
 CASES = {
@@ -101,7 +101,12 @@ CASES = {
             "ranks 0, 2 wait in it",
         ],
     ),
-    "early": (EARLY, RankFailed, "dist.all_reduce(x)", ["rank 2 ended while others wait for it", "rank 2  has ended"]),
+    "early": (
+        EARLY_EXIT,
+        RankFailed,
+        "dist.all_reduce(x)",
+        ["rank 2 ended while others wait for it", "rank 2  has ended"],
+    ),
     "lone send": (LONE_SEND, DeadlockError, "dist.send(", ["tag 3", "tag 4", "no matching recv is posted"]),
     "rounds": (ROUNDS, CollectiveMismatch, "dist.barrier(", ["rank 1 skipped all_reduce #6", "rank 1  raised this"]),
     "extra": (EXTRA, CollectiveMismatch, "dist.broadcast(", ["rank 2 added broadcast #3"]),
@@ -112,7 +117,12 @@ CASES = {
     "root": (ROOT, CollectiveMismatch, "dist.broadcast(", ["root=0", "root=1", "a different root (rank "]),
     "order": (ORDER, CollectiveMismatch, "dist.reduce(", ["barrier", "reduce op=sum root=0", "left out"]),
     "message": (MESSAGE, CollectiveMismatch, "dist.recv(", ["rank 0 sends 4 x float32", "receives into 3 x float32"]),
-    "shares": (SHARES, CollectiveMismatch, "dist.all_to_all(", ["rank 1 sends 2 elements to rank 0", "room for 1"]),
+    "shares": (
+        SPLIT_SIZES,
+        CollectiveMismatch,
+        "dist.all_to_all(",
+        ["rank 1 sends 2 elements to rank 0", "which expects 1"],
+    ),
     "raises": (RAISES, RankFailed, "raise ValueError", ["rank 1 raised ValueError: bad number", "in inner"]),
     "status": (STATUS, RankFailed, "", ["rank 1 left early, with exit status 3"]),
 }
@@ -135,12 +145,12 @@ def test_message_names_ranks_lines_and_cause(text, kind, at, words, simulate, tm
 def test_error_of_one_rank_carries_its_cause_and_rank(simulate):
     with pytest.raises(RankFailed) as caught:
         simulate(RAISES)
-    assert caught.value.__cause__.kind == "ValueError"
+    assert caught.value.__cause__.type_name == "ValueError"
     assert caught.value.rank == 1
 
 
-def test_a_timeout_of_a_wait_is_virtual(simulate):
-    text = f"""{BEGIN}
+def test_wait_timeout_uses_virtual_time(simulate):
+    text = f"""{PREAMBLE}
 from datetime import timedelta
 if rank == 0:
     work = dist.irecv(x, src=1)
@@ -159,36 +169,36 @@ else:
 
 @pytest.fixture
 def long_look(monkeypatch):
-    """Looking for work takes longer than the least work, as on a machine with many processes."""
-    look = start.processor_time
+    """Make measuring CPU time exceed the busy threshold, as on a host with many processes."""
+    look = processes.group_cpu_time
 
     def long_look(groups):
-        until = time.thread_time() + 2 * scheduler.WORKED
+        until = time.thread_time() + 2 * scheduler.MIN_BUSY_CPU_SECONDS
         while time.thread_time() < until:
             pass
         return look(groups)
 
-    monkeypatch.setattr(start, "processor_time", long_look)
+    monkeypatch.setattr(processes, "group_cpu_time", long_look)
 
 
-def test_a_rank_that_waits_outside_is_noticed(simulate, monkeypatch, long_look):
-    monkeypatch.setattr(scheduler, "REAL_WAIT", 1)
-    text = f"{BEGIN}import threading\ngate = threading.Event()\nif rank == 1:\n    gate.wait(60)\ndist.barrier()\n"
+def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look):
+    monkeypatch.setattr(scheduler, "HANG_TIMEOUT", 1)
+    text = f"{PREAMBLE}import threading\ngate = threading.Event()\nif rank == 1:\n    gate.wait(60)\ndist.barrier()\n"
     with pytest.raises(ScriptError, match="rank 1 waits for something that the virtual clock cannot see") as caught:
         simulate(text)
     assert f"script.py:{line_of(text, 'gate.wait')} in" in str(caught.value)
 
 
-def test_a_standstill_beside_threads_is_noticed(simulate, monkeypatch, long_look):
-    monkeypatch.setattr(scheduler, "OUTSIDE_WAIT", 1.0)
+def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_look):
+    monkeypatch.setattr(scheduler, "EXTERNAL_TIMEOUT", 1.0)
     thread = "import threading\nthreading.Thread(target=threading.Event().wait, args=(60,), daemon=True).start()\n"
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it"):
-        simulate(f"{BEGIN}{thread}if rank == 0:\n    dist.barrier()\n")
+        simulate(f"{PREAMBLE}{thread}if rank == 0:\n    dist.barrier()\n")
 
 
-def test_a_strategy_that_waits_for_a_rank_that_ended(simulate, monkeypatch):
-    monkeypatch.setattr(scheduler, "OUTSIDE_WAIT", 1.0)
-    monkeypatch.setattr(start.Worked, "__call__", lambda self: time.monotonic())  # as on a host where looking is slow
+def test_strategy_waiting_for_exited_rank_raises(simulate, monkeypatch):
+    monkeypatch.setattr(scheduler, "EXTERNAL_TIMEOUT", 1.0)
+    monkeypatch.setattr(processes.CpuTimeMeter, "__call__", lambda self: time.monotonic())  # as if measuring were slow
     text = """
 import torch, geartrain
 from geartrain.strategies import parse
@@ -201,25 +211,25 @@ with geartrain.attach(parse("dear"), model, torch.optim.SGD(model.parameters()),
 """
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it") as caught:
         simulate(text)
-    assert str(start.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
+    assert str(processes.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
 
 
-@pytest.mark.parametrize("compute", [Constant(1e-6), None])
+@pytest.mark.parametrize("compute", [ConstantCompute(1e-6), None])
 @pytest.mark.parametrize("body", ["dist.all_reduce(x)", "x.add_(1)"])
-def test_keyboard_interrupt_leaves_what_was_measured(body, compute, simulate, monkeypatch):
+def test_keyboard_interrupt_returns_partial_record(body, compute, simulate, monkeypatch):
     def interrupt(self) -> None:
         time.sleep(0.5)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(scheduler.Kernel, "_watch", interrupt)
-    record = simulate(f"{BEGIN}while True:\n    {body}\n", compute=compute)
+    monkeypatch.setattr(scheduler.Scheduler, "_wait_until_finished", interrupt)
+    record = simulate(f"{PREAMBLE}while True:\n    {body}\n", compute=compute)
     assert record.interrupted and "keyboard" in record.interrupted
     assert len(record.logs) == 2
 
 
-def test_a_deadlock_of_many_ranks_is_told_briefly(simulate):
+def test_deadlock_report_for_many_ranks_is_short(simulate):
     with pytest.raises(DeadlockError) as caught:
-        simulate(f"{BEGIN}if rank:\n    dist.barrier()\nelse:\n    dist.recv(x)\n", ranks=40)
+        simulate(f"{PREAMBLE}if rank:\n    dist.barrier()\nelse:\n    dist.recv(x)\n", ranks=40)
     message = str(caught.value)
     assert "ranks 1-39  wait in barrier #0" in message
     assert len(message.splitlines()) < 12

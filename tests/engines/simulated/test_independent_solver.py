@@ -1,10 +1,10 @@
-"""The network on random topologies against two solvers that share no code with it: exact filling, linear programmes.
+"""Tests the fluid network on random topologies against two independent solvers.
 
-    filling        all rates rise together in fractions, with an event loop of its own (`maxmin_reference`)
-    programmes     maximise the smallest rate; flows that cannot exceed it are fixed there; again with the others
+    progressive filling   exact fractions, with its own event loop (`maxmin_reference`)
+    linear programming    maximize the smallest rate, fix the flows that cannot exceed it, and repeat
 
-The first computes the definition's algorithm without rounding; the second never lets rates rise at all, but is the
-definition itself: the rates that are largest when sorted from the smallest up.
+The first runs the standard algorithm without rounding. The second applies the definition directly: the sorted rates are
+lexicographically maximal.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from hypothesis import strategies as st
 from scipy.optimize import linprog
 
 import geartrain.engines.simulated.core.network as network_module
-from geartrain.engines.simulated.core.network import Network
-from geartrain.perf.cluster.overrides import Overrides, WireOverride
-from geartrain.perf.cluster.spec import Cluster, Device, Matrix, NodeGroup, Star, TwoLevel, Wire
-from geartrain.perf.cluster.topology import Topology, build
+from geartrain.engines.simulated.core.network import FluidNetwork
+from geartrain.perf.cluster.overrides import LinkOverride, Overrides
+from geartrain.perf.cluster.spec import Cluster, Device, LinkSpec, Matrix, NodeGroup, Star, TwoLevel
+from geartrain.perf.cluster.topology import Topology, build_topology
 from geartrain.perf.comm.collectives import plan_collective
 from tests.engines.simulated.maxmin_reference import (
     Arrival,
     Loads,
-    certify,
+    assert_max_min_fair,
     completion_times,
-    drive,
     fair_rates,
-    scaled,
+    normalized_weights,
+    run_arrivals,
 )
 
 DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0, source="no device computes here")
 
 
-def topology_of(kind: Star | TwoLevel | Matrix, num_nodes: int, wires: tuple[WireOverride, ...] = ()) -> Topology:
+def topology_of(kind: Star | TwoLevel | Matrix, num_nodes: int, wires: tuple[LinkOverride, ...] = ()) -> Topology:
     count = num_nodes if isinstance(kind, Matrix) else "any"
     group = NodeGroup(count=count, device=DEVICE)
     cluster = Cluster(name="drawn", source="drawn", nodes=(group,), topology=kind, overrides=Overrides(links=wires))
-    return build(cluster, num_nodes)
+    return build_topology(cluster, num_nodes)
 
 
 rates = st.sampled_from([1.0, 2.0, 10.0]) | st.floats(0.5, 100.0)
@@ -48,21 +48,21 @@ rates = st.sampled_from([1.0, 2.0, 10.0]) | st.floats(0.5, 100.0)
 
 @st.composite
 def topologies(draw: st.DrawFn) -> Topology:
-    """A star, a star of unequal wires, two levels with oversubscription, or a matrix."""
+    """Draw a star, a star with unequal links, an oversubscribed two-level tree, or a matrix."""
     match draw(st.sampled_from(["star", "unequal", "two levels", "matrix"])):
         case "star":
-            return topology_of(Star(link=Wire(bandwidth=draw(rates), latency=0.0)), draw(st.integers(2, 7)))
+            return topology_of(Star(link=LinkSpec(bandwidth=draw(rates), latency=0.0)), draw(st.integers(2, 7)))
         case "unequal":
             num_nodes = draw(st.integers(2, 6))
             wires = tuple(
-                WireOverride(node=node, direction=way, bandwidth=draw(rates))
+                LinkOverride(node=node, direction=way, bandwidth=draw(rates))
                 for node in range(num_nodes)
                 for way in ("up", "down")
             )
-            return topology_of(Star(link=Wire(bandwidth=1.0, latency=0.0)), num_nodes, wires)
+            return topology_of(Star(link=LinkSpec(bandwidth=1.0, latency=0.0)), num_nodes, wires)
         case "two levels":
             per_leaf, leaves, over = draw(st.integers(1, 3)), draw(st.integers(2, 3)), draw(st.floats(1.0, 6.0))
-            wire = Wire(bandwidth=draw(rates), latency=0.0)
+            wire = LinkSpec(bandwidth=draw(rates), latency=0.0)
             kind = TwoLevel(link=wire, nodes_per_switch=per_leaf, oversubscription=over)
             return topology_of(kind, per_leaf * leaves)
         case _:
@@ -89,13 +89,13 @@ def loads(draw: st.DrawFn) -> tuple[list[float], list[Arrival]]:
 
 
 def ring(topology: Topology, members: list[int]) -> dict[int, float]:
-    """What a ring of 100 bytes puts on each link: uneven shares, so unequal weights."""
+    """Return the link loads of a 100-byte ring all-reduce, whose uneven chunks give unequal weights."""
     plan = plan_collective("all_reduce", len(members), 100, algorithm="ring")
     loads = plan.link_bytes(lambda source, target: topology.route(members[source], 0, members[target], 0).links)
     return {link: float(nbytes) for link, nbytes in loads.items()}
 
 
-def programmed_rates(flows: list[Loads], capacities: list[float]) -> list[float]:
+def lp_fair_rates(flows: list[Loads], capacities: list[float]) -> list[float]:
     """Max-min fair rates by linear programmes: the largest smallest rate, then the next smallest, and so on."""
     num_flows = len(flows)
     matrix = np.zeros((len(capacities), num_flows + 1))  # the last column is the smallest rate
@@ -105,19 +105,19 @@ def programmed_rates(flows: list[Loads], capacities: list[float]) -> list[float]
     fixed: dict[int, float] = {}
     while len(fixed) < num_flows:
         free = [index for index in range(num_flows) if index not in fixed]
-        least = maximum(matrix, capacities, fixed, free, target=num_flows, floor=0.0)
-        # Who cannot have more, though all the others have at least the smallest rate?
+        least = lp_maximize(matrix, capacities, fixed, free, target=num_flows, floor=0.0)
+        # Find the flows that cannot go faster while all others keep at least the smallest rate.
         stuck = [
             index
             for index in free
-            if maximum(matrix, capacities, fixed, free, target=index, floor=least) <= least * (1 + 1e-5)
+            if lp_maximize(matrix, capacities, fixed, free, target=index, floor=least) <= least * (1 + 1e-5)
         ]
         assert stuck, "some flow is held back at the smallest rate"
         fixed.update(dict.fromkeys(stuck, least))
     return [fixed[index] for index in range(num_flows)]
 
 
-def maximum(
+def lp_maximize(
     matrix: np.ndarray, capacities: list[float], fixed: dict[int, float], free: list[int], target: int, floor: float
 ) -> float:
     """The largest value of one variable (a rate, or the smallest rate) when free flows have at least `floor`."""
@@ -127,7 +127,7 @@ def maximum(
         above[row, index], above[row, num] = -1.0, 1.0
     goal = np.zeros(num + 1)
     goal[target] = -1.0
-    # A thousandth of a millionth is given away, so that rounding cannot make the programme infeasible.
+    # Relax by 1e-9, so that rounding cannot make the program infeasible.
     bounds = [(fixed[i] * (1 - 1e-9),) * 2 if i in fixed else (floor * (1 - 1e-9), None) for i in range(num)]
     found = linprog(
         goal,
@@ -148,9 +148,9 @@ def test_completions_on_random_topologies_equal_those_of_exact_filling(
 ) -> None:
     capacities, arrivals = load
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(network_module, "_SMALL", small)
-        network = Network(capacities)
-        ends = drive(network, arrivals, lambda event: certify(network.flows, capacities))
+        patch.setattr(network_module, "_MAX_PYTHON_PAIRS", small)
+        network = FluidNetwork(capacities)
+        ends = run_arrivals(network, arrivals, lambda event: assert_max_min_fair(network.flows, capacities))
     assert ends == pytest.approx(completion_times(arrivals, capacities), rel=1e-9, abs=1e-9)
 
 
@@ -158,19 +158,19 @@ def test_completions_on_random_topologies_equal_those_of_exact_filling(
 @given(loads())
 def test_rates_on_random_topologies_equal_those_of_linear_programmes(load: tuple[list[float], list[Arrival]]) -> None:
     capacities, arrivals = load
-    network = Network(capacities)
+    network = FluidNetwork(capacities)
     for arrival in arrivals:
         network.start(0.0, 1.0, arrival.usage, lambda now: None)
     network.next_event()
-    weights = [scaled(arrival.usage) for arrival in arrivals]
-    programmed = programmed_rates(weights, capacities)
+    weights = [normalized_weights(arrival.usage) for arrival in arrivals]
+    programmed = lp_fair_rates(weights, capacities)
     # A solver of linear programmes keeps its constraints to about 1e-7, absolute, and rates are a few hundredths here.
     assert [flow.rate for flow in network.flows] == pytest.approx(programmed, rel=1e-4)
     assert [float(rate) for rate in fair_rates(weights, capacities)] == pytest.approx(programmed, rel=1e-4)
 
 
-def test_the_solvers_know_a_case_that_can_be_written_down() -> None:
+def test_reference_solvers_match_hand_computed_case() -> None:
     # Links of 10 and 30: one flow on both, one on each.
-    flows = [scaled(usage) for usage in ({0: 1.0, 1: 1.0}, {0: 1.0}, {1: 1.0})]
+    flows = [normalized_weights(usage) for usage in ({0: 1.0, 1: 1.0}, {0: 1.0}, {1: 1.0})]
     assert fair_rates(flows, [10.0, 30.0]) == [5, 5, 25]
-    assert programmed_rates(flows, [10.0, 30.0]) == pytest.approx([5.0, 5.0, 25.0])
+    assert lp_fair_rates(flows, [10.0, 30.0]) == pytest.approx([5.0, 5.0, 25.0])

@@ -1,34 +1,34 @@
-"""Simulated ranks give what gloo gives: each call of torch.distributed, and programs on PyTorch's own parallelisms.
+"""Tests that simulated ranks match gloo, for single calls and for parallel training programs.
 
-With two ranks the numbers are random and equal to the bit. With four, those of single calls are whole, so that sums do
-not depend on the order in which a backend adds, and equal to the bit again. In programs gloo adds in the order of its
-ring and the simulator in rank order: sums of four float32 numbers differ by at most three roundings (3 * 6e-8 of the
-largest partial sum), and a few steps carry that on. 1e-6 relative plus 1e-7 absolute is ten times what was found. Where
-a hook sends 16-bit numbers a rounding is 2^-11 of a gradient, and 5e-4 is ten times what was found.
+With two ranks, inputs are random and results are bitwise equal. With four, single calls use integers, so that summation
+order does not matter, and are also bitwise equal. In training programs gloo sums in ring order and the simulator in
+rank order. Sums of four float32 values then differ by at most three roundings (3 * 6e-8 of the largest partial sum),
+which propagate over a few steps. The tolerance of 1e-6 relative plus 1e-7 absolute is ten times the observed error.
+With a 16-bit hook, one rounding is 2^-11 of a gradient, and 5e-4 is ten times the observed error.
 
-All stand in one file, so that one process computes the references.
+These tests share one file so that one process computes the references.
 """
 
 import pytest
 
 from geartrain.engines.simulated.script.run import simulate_script
 from geartrain.perf.compute.compute import Roofline
-from tests.engines.simulated.calls import CASES
+from tests.engines.simulated.assertions import assert_same
+from tests.engines.simulated.collective_cases import CASES
 from tests.engines.simulated.conftest import CLUSTER, ROOT
 from tests.engines.simulated.programs import PROGRAMS
 from tests.engines.simulated.references import EXAMPLES
-from tests.engines.simulated.same import assert_same
 from tests.engines.simulated.semantics import SEMANTICS
 from tests.printed_text import assert_same_lines, without_speed
 
 pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]  # some of it is deprecated and still must run
 
-COARSE = {"ddp_hook_fp16": 5e-4}
+LOOSE_TOLERANCES = {"ddp_hook_fp16": 5e-4}
 
 
 @pytest.mark.parametrize("name", [*CASES, *SEMANTICS])
 @pytest.mark.parametrize("size", [2, 4])
-def test_call_gives_what_gloo_gives(size, name, gloo_results, simulated_results):
+def test_call_matches_gloo(size, name, gloo_results, simulated_results):
     for got, expected in zip(simulated_results(size, name), gloo_results(size, name), strict=True):
         assert_same(got, expected)
         assert not (isinstance(got, str) and "Traceback" in got), got
@@ -45,12 +45,12 @@ def test_two_ranks_equal_gloo_bit_for_bit(name, gloo_results, simulated_results)
 def test_four_ranks_equal_gloo_to_a_tolerance(name, gloo_results, simulated_results):
     for got, expected in zip(simulated_results(4, name), gloo_results(4, name), strict=True):
         assert not isinstance(expected, str), expected
-        assert_same(got, expected, rtol=COARSE.get(name, 1e-6), atol=COARSE.get(name, 1e-7))
+        assert_same(got, expected, rtol=LOOSE_TOLERANCES.get(name, 1e-6), atol=LOOSE_TOLERANCES.get(name, 1e-7))
 
 
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_examples_print_the_losses_that_they_print_under_torchrun(name, size, gloo, capsys):
+def test_example_losses_match_torchrun(name, size, gloo, capsys):
     record = simulate_script(str(ROOT / "examples" / f"{name}.py"), [], CLUSTER, size, compute=Roofline())
     expected = [
         f"[{rank}] {line}"

@@ -1,4 +1,4 @@
-"""Characters: what text is read, how it is cut into windows, and the reference result of a short run."""
+"""Tests of the characters task: its corpus, its windows and a short reference run."""
 
 import sys
 
@@ -6,30 +6,30 @@ import pytest
 import torch
 
 from geartrain.models.tasks import characters
-from geartrain.models.tasks.characters import Characters, _files, _for_testing, _text, _windows
+from geartrain.models.tasks.characters import Characters, _is_held_out, _load_corpus, _source_files, _windows
 from geartrain.models.tracing.tracer import task_workload
 
 TASK = Characters()
 
 
-def test_files_are_the_standard_library_alone_in_the_order_of_their_names(tmp_path):
+def test_corpus_has_only_stdlib_files_in_sorted_order(tmp_path):
     kept = ["abc.py", "json/__init__.py", "json/decoder.py", "re/_parser.py"]
     left_out = ["test/x.py", "idlelib/x.py", "unittest/test/x.py", "site-packages/json/x.py", "sitecustomize.py"]
     for name in (*reversed(kept), *left_out, "json/notes.txt"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
-    assert [name for name, _ in _files(tmp_path)] == kept
+    assert [name for name, _ in _source_files(tmp_path)] == kept
 
 
-def test_a_name_alone_decides_the_part():
-    parts = [_for_testing(name) for name in ("ast.py", "bdb.py", "json/decoder.py")]
-    assert parts == [_for_testing(name) for name in ("ast.py", "bdb.py", "json/decoder.py")]
-    share = sum(_for_testing(f"{name}.py") for name in sys.stdlib_module_names) / len(sys.stdlib_module_names)
+def test_train_test_split_depends_only_on_file_name():
+    parts = [_is_held_out(name) for name in ("ast.py", "bdb.py", "json/decoder.py")]
+    assert parts == [_is_held_out(name) for name in ("ast.py", "bdb.py", "json/decoder.py")]
+    share = sum(_is_held_out(f"{name}.py") for name in sys.stdlib_module_names) / len(sys.stdlib_module_names)
     assert 0.05 < share < 0.2
 
 
-def test_the_text_is_bounded_and_parted():
-    train, test = _text()
+def test_corpus_is_size_limited_and_split():
+    train, test = _load_corpus()
     assert len(train) + len(test) <= 4_000_000
     assert 0.05 < len(test) / (len(train) + len(test)) < 0.2
     assert b"def __init__(self" in bytes(train[:200_000].tolist())
@@ -50,27 +50,27 @@ def test_workers_get_the_windows_of_the_global_batch():
     assert torch.equal(whole.inputs[:, 1:], whole.targets[:, :-1])
 
 
-def test_cuts_make_up_a_model_of_three_megabytes():
+def test_split_points_compose_to_full_model():
     model, out = TASK.model(0), TASK.batches(0, 1, 2, 0).take().inputs
     expected = model(out)
-    for name in TASK.cuts():
+    for name in TASK.split_points():
         out = model.get_submodule(name)(out)
     assert torch.equal(out, expected)
     assert sum(p.numel() for p in model.parameters()) == 867_072
-    assert len(list(model.children())) == len(TASK.cuts())
+    assert len(list(model.children())) == len(TASK.split_points())
 
 
-def test_traced_it_is_the_same_model():
+def test_traced_workload_matches_model():
     workload = task_workload(TASK)
     assert workload.gradient_bytes == 4 * 867_072
     assert workload.optimizer_state == pytest.approx(2, abs=1e-3)
-    # Matrix products of 64 places: 12 width^2 a block, attention, and the head.
+    # Matmuls over 64 positions: 12 hidden_size^2 per block, attention, and the LM head.
     products = 64 * (4 * (12 * 128**2 + 2 * 64 * 128) + 128 * 256)
     assert sum(layer.forward_flop for layer in workload.layers) == pytest.approx(2 * products, rel=0.06)
 
 
 @pytest.mark.slow
-def test_reference_result():
+def test_training_reaches_reference_loss():
     model = TASK.model(0)
     optimizer, batches = TASK.optimizer(model.parameters()), TASK.batches(0, 1, 16, 0)
     assert TASK.metric(model)["loss"] == pytest.approx(5.55, abs=0.1)  # log 256
@@ -86,7 +86,7 @@ def test_reference_result():
     assert model.training and TASK.metric(model.to("meta")) == {}
 
 
-def test_too_little_text_is_told(tmp_path, monkeypatch):
+def test_too_small_corpus_raises(tmp_path, monkeypatch):
     monkeypatch.setattr(characters.sysconfig, "get_path", lambda name: str(tmp_path))
     with pytest.raises(characters.TaskError, match="0 bytes"):
-        _text.__wrapped__()
+        _load_corpus.__wrapped__()

@@ -1,9 +1,9 @@
-"""The digits: real data, a model that leaves the generator alone, and the reference result."""
+"""Tests of the digits task: its data, seeding and reference accuracy."""
 
 import pytest
 import torch
 
-from geartrain.models.tasks.digits import Digits, _split
+from geartrain.models.tasks.digits import Digits, _train_test_split
 
 TASK = Digits()
 
@@ -18,14 +18,14 @@ def train(steps, seed=0):
     return model
 
 
-def test_the_split_is_of_all_images():
-    images, labels, test_images, test_labels = _split()
+def test_train_test_split_covers_all_images():
+    images, labels, test_images, test_labels = _train_test_split()
     assert (len(images), len(test_images)) == (1437, 360)
     assert images.shape[1:] == (1, 8, 8) and images.dtype == torch.float32 and float(images.max()) == 1.0
     assert set(labels.tolist()) == set(test_labels.tolist()) == set(range(10))
 
 
-def test_a_model_belongs_to_its_seed_and_leaves_the_generator_alone():
+def test_model_is_seeded_and_preserves_global_rng():
     state = torch.random.get_rng_state()
     first, again, other = (TASK.model(seed).state_dict() for seed in (3, 3, 4))
     assert torch.equal(torch.random.get_rng_state(), state)
@@ -34,20 +34,20 @@ def test_a_model_belongs_to_its_seed_and_leaves_the_generator_alone():
     assert sum(tensor.numel() for tensor in first.values()) == 38_282
 
 
-def test_cuts_make_up_the_model():
-    model, images = TASK.model(0), _split()[2][:5]
+def test_split_points_compose_to_full_model():
+    model, images = TASK.model(0), _train_test_split()[2][:5]
     out = images
-    for name in TASK.cuts():
+    for name in TASK.split_points():
         out = model.get_submodule(name)(out)
     assert torch.equal(out, model(images))
 
 
-def test_reference_result():
+def test_training_reaches_reference_accuracy():
     model = train(200)
     # Measured 0.981; one image is 0.003, and other processors add up in another order.
     assert TASK.metric(model)["accuracy"] == pytest.approx(0.981, abs=0.02)
     assert model.training
 
 
-def test_a_model_without_numbers_has_no_metric():
+def test_meta_model_has_no_metrics():
     assert TASK.metric(TASK.model(0).to("meta")) == {}

@@ -1,10 +1,10 @@
-"""Packages' text: bags against the file, sums against matrix products, sparse as dense, the reference result."""
+"""Tests of the packages-text task: its data, first layer, sparse gradients and reference accuracy."""
 
 import numpy as np
 import pytest
 import torch
 
-from geartrain.models.tasks.packages_text import _FILE, PackagesText, WordSum, _packages, _part
+from geartrain.models.tasks.packages_text import _FILE, BagOfWordsLayer, PackagesText, _load_packages, _load_split
 from geartrain.models.tracing.tracer import task_workload
 
 TASK = PackagesText()
@@ -20,8 +20,8 @@ def train(task, steps):
     return model
 
 
-def test_bags_are_the_rows_of_the_file():
-    bags, section, split = _packages()
+def test_bags_of_words_match_data_file():
+    bags, section, split = _load_packages()
     assert bags.shape == (63_681, 2, 24) and section.max() == 57
     assert split.bincount().tolist() == [44_722, 6_202, 12_757]
     with np.load(_FILE) as data:
@@ -35,41 +35,41 @@ def test_bags_are_the_rows_of_the_file():
     assert (lengths > 24).sum() == 6
 
 
-def test_parts_do_not_overlap():
-    assert [len(_part(which)[0]) for which in (0, 2)] == [44_722, 12_757]
+def test_train_and_test_splits_have_expected_sizes():
+    assert [len(_load_split(which)[0]) for which in (0, 2)] == [44_722, 12_757]
 
 
-def test_a_sum_of_words_is_a_matrix_product():
-    layer = WordSum(5, 3, sparse=False)
+def test_bag_of_words_layer_equals_matmul():
+    layer = BagOfWordsLayer(5, 3, sparse=False)
     bags = torch.tensor([[[0, 4, 5], [2, 1, 0]], [[5, 5, 5], [0, 0, 0]]])
     matrix = torch.tensor([[2.0, 0, 0, 0, 1, 0], [0, 0, 0, 0, 0, 0]])
     torch.testing.assert_close(layer(bags), matrix @ layer.words.weight + layer.bias)
 
 
-def test_cuts_make_up_the_model():
-    model, out = TASK.model(0), _part(2)[0][:5]
+def test_split_points_compose_to_full_model():
+    model, out = TASK.model(0), _load_split(2)[0][:5]
     expected = model(out)
-    for name in TASK.cuts():
+    for name in TASK.split_points():
         out = model.get_submodule(name)(out)
     assert torch.equal(out, expected)
     assert sum(p.numel() for p in model.parameters()) == 471_994
 
 
-def test_sparse_gradients_train_the_same():
-    with torch.sparse.check_sparse_tensor_invariants():  # said explicitly, or torch warns that nothing was said
+def test_sparse_and_dense_gradients_give_same_weights():
+    with torch.sparse.check_sparse_tensor_invariants():  # PyTorch warns unless this is set explicitly
         sparse = train(PackagesText(sparse=True), 4)
     assert sparse.words.words.weight.grad.is_sparse
     for one, other in zip(sparse.parameters(), train(TASK, 4).parameters(), strict=True):
         torch.testing.assert_close(one, other)
 
 
-def test_traced_it_is_the_same_model():
+def test_traced_workload_matches_model():
     workload = task_workload(TASK)
     assert workload.num_parameters == 471_994 and workload.optimizer_state == 1
     assert {layer.name for layer in workload.layers} >= {"words.words", "relu", "head", "(loss)"}
 
 
-def test_reference_result():
+def test_training_reaches_reference_accuracy():
     model = train(TASK, 300)
     # Measured 0.677; a package is 0.0001, and other processors add up in another order.
     assert TASK.metric(model)["accuracy"] == pytest.approx(0.677, abs=0.01)

@@ -1,4 +1,4 @@
-"""The page on tasks: its example is run as it stands there, its lists are complete."""
+"""Tests that the example in docs/tasks.md runs and that the docs list all tasks and workloads."""
 
 import re
 from pathlib import Path
@@ -16,7 +16,7 @@ PAGE, WORKLOADS = (
 
 @pytest.fixture
 def tumours(workdir):
-    """The page's one Python block, as the file that the page calls it."""
+    """Write the page's Python example to tumours.py and load its task."""
     (block,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (workdir / "tumours.py").write_text(block)
     return get_task("tumours.py:Tumours")
@@ -34,7 +34,7 @@ def test_the_example_learns(tumours):
     assert tumours.metric(model.to("meta")) == {}
 
 
-def test_the_command_beside_the_example_runs(tumours, capsys):
+def test_example_command_runs(tumours, capsys):
     (command,) = re.findall(r"^\$ geartrain (.*)$", PAGE, re.MULTILINE)
     with pytest.raises(SystemExit) as left:
         main([*command.split(), "--steps", "2"])

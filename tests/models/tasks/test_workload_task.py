@@ -1,4 +1,4 @@
-"""The stand-in: same parameters, every layer charged once each way, gradients when they are due."""
+"""Tests of the proxy model's parameters, charged costs and gradient order."""
 
 import pytest
 import torch
@@ -10,38 +10,38 @@ from geartrain.models import get_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.tracer import trace_workload
 from geartrain.perf.capture import accounting
-from geartrain.perf.capture.op_cost import FREE, OpCosts
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import Roofline, step_times
-from geartrain.perf.workload.spec import UNUSED, Layer, Parameter, Workload
+from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec, Workload
 
 WORKLOAD = Workload(
     name="three layers",
     source="chosen",
     layers=(
         Layer(name="scale", forward_flop=1.0, backward_flop=10.0),
-        Layer(name="b.fc", parameters=(Parameter("b.fc.weight", (3, 2), 2), Parameter("b.fc.bias", (3,), 3))),
+        Layer(name="b.fc", parameters=(ParameterSpec("b.fc.weight", (3, 2), 2), ParameterSpec("b.fc.bias", (3,), 3))),
         Layer(name="relu", forward_flop=2.0, backward_flop=20.0),
-        Layer(name="a", parameters=(Parameter("a.weight", (4,), 1),), forward_flop=3.0, backward_fixed_flop=30.0),
-        Layer(name=UNUSED, parameters=(Parameter("c", (5,), 0),), num_kernels=0, num_backward_kernels=0),
+        Layer(name="a", parameters=(ParameterSpec("a.weight", (4,), 1),), forward_flop=3.0, backward_fixed_flop=30.0),
+        Layer(name=UNUSED, parameters=(ParameterSpec("c", (5,), 0),), num_kernels=0, num_backward_kernels=0),
     ),
 )
 
 
-class Seen(DispatchMode):
+class OpRecorder(DispatchMode):
     def __init__(self):
         super().__init__()
-        self.costs, self.works = OpCosts(), []
+        self.costs, self.works = OpCostCache(), []
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         out = func(*args, **(kwargs or {}))
-        if (work := self.costs(func, args, kwargs, out)) is not FREE:
+        if (work := self.costs(func, args, kwargs, out)) is not ZERO_COST:
             self.works.append(work)
         return out
 
 
-class Account:
-    """Work as a rank would be charged for it."""
+class RecordingAccount:
+    """A compute account that appends all charged costs to a list."""
 
     def __init__(self, events):
         self.charge = events.append
@@ -49,34 +49,34 @@ class Account:
 
 
 def events_of_a_step(task, num_workers=1, batch=8):
-    """Charges and gradients of the second step, in order, and the work of operations, of which there should be none."""
+    """Return the second step's charges and gradients in order, and any operators that really ran."""
     events, model = [], task.model(0)
     optimizer, batches = task.optimizer(model.parameters()), task.batches(0, num_workers, batch, 0)
     for name, p in model.named_parameters():
         p.register_post_accumulate_grad_hook(lambda p, name=name: events.append(name))
-    accounting.listen(Account(events))
+    accounting.set_account(RecordingAccount(events))
     try:
         for _ in range(2):
             events.clear()
             optimizer.zero_grad()
-            with Seen() as seen:
+            with OpRecorder() as seen:
                 task.loss(model, batches.take()).backward()
                 optimizer.step()
     finally:
-        accounting.listen(None)
+        accounting.set_account(None)
     return events, seen.works
 
 
-def test_parameters_are_those_of_the_workload():
+def test_proxy_parameters_match_workload():
     model = WorkloadTask(WORKLOAD).model(0)
     assert [name for name, _ in model.named_parameters()] == [p.name for p in WORKLOAD.parameters]
     assert [tuple(p.shape) for p in model.parameters()] == [p.shape for p in WORKLOAD.parameters]
     assert all(p.device.type == "meta" for p in model.parameters())
 
 
-def test_an_order_that_no_module_has_is_refused():
-    late = Parameter("late", (1,), 1)
-    layers = (Layer(name="a", parameters=(Parameter("a.weight", (1,), 0), late)),)
+def test_impossible_parameter_order_raises():
+    late = ParameterSpec("late", (1,), 1)
+    layers = (Layer(name="a", parameters=(ParameterSpec("a.weight", (1,), 0), late)),)
     with pytest.raises(TaskError, match="'late'"):
         WorkloadTask(Workload(name="no module", source="chosen", layers=layers)).model(0)
 
@@ -91,7 +91,7 @@ def test_charges_and_gradients_come_in_order():
     assert operations == []
 
 
-def test_a_step_costs_what_the_closed_form_says():
+def test_charged_step_time_matches_analytical_model():
     device = Device(
         name="d", flops={"fp32": 7.0}, memory=1, memory_bandwidth=3.0, launch_overhead=0.25, source="chosen"
     )
@@ -102,14 +102,14 @@ def test_a_step_costs_what_the_closed_form_says():
     assert charged == pytest.approx(step_times(WORKLOAD, device, samples=3).total - idle)
 
 
-def test_the_update_costs_what_a_real_one_does():
+def test_proxy_optimizer_cost_matches_torch_sgd():
     workload = get_workload("resnet50")
     parameters = [nn.Parameter(torch.empty(p.shape, device="meta")) for p in workload.parameters]
     real = torch.optim.SGD(parameters, lr=0.1, momentum=0.9, foreach=True)
     for _ in range(2):
         for p in parameters:
             p.grad = torch.empty_like(p)
-        with Seen() as seen:
+        with OpRecorder() as seen:
             real.step()
     events, _ = events_of_a_step(WorkloadTask(workload))
     assert events[-1].nbytes == sum(work.nbytes for work in seen.works)
@@ -117,7 +117,7 @@ def test_the_update_costs_what_a_real_one_does():
     assert events[-1].num_kernels == sum(work.num_kernels for work in seen.works)
 
 
-def test_order_of_gradients_is_that_of_the_real_model():
+def test_gradient_order_matches_real_model():
     class Model(nn.Module):
         def __init__(self):
             super().__init__()
@@ -136,7 +136,7 @@ def test_order_of_gradients_is_that_of_the_real_model():
     assert [event.split(".")[0] for event in events if isinstance(event, str)] == order
 
 
-def test_gradients_accumulate_and_freeze():
+def test_gradients_accumulate_and_skip_frozen_parameters():
     model = WorkloadTask(WORKLOAD).model(0)
     model.get_parameter("a.weight").requires_grad_(False)
     for _ in range(2):
@@ -145,7 +145,7 @@ def test_gradients_accumulate_and_freeze():
     assert model.get_parameter("b.fc.weight").grad.shape == (3, 2)
 
 
-def test_batches_have_sizes():
+def test_meta_batches_have_correct_sizes_and_weights():
     task = WorkloadTask(WORKLOAD)
     taken = [task.batches(rank, 3, 8, 0).take() for rank in range(3)]
     assert [(batch.num_samples, batch.weight) for batch in taken] == [(3, 3 / 8), (3, 3 / 8), (2, 2 / 8)]

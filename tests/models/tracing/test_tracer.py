@@ -15,7 +15,7 @@ def trace(module, *shape, **options):
     return trace_workload(module, [torch.empty(1, *shape)], torch.sum, name="test", source="chosen", **options)
 
 
-def names(workload):
+def parameters_by_layer(workload):
     return {layer.name: [p.name for p in layer.parameters] for layer in workload.layers}
 
 
@@ -29,7 +29,7 @@ class Residual(nn.Module):
         return self.second(torch.relu(self.first(x))) + skip
 
 
-class Odd(nn.Module):
+class TiedFrozenUnused(nn.Module):
     """A tied, a frozen and an unused parameter."""
 
     def __init__(self):
@@ -43,14 +43,14 @@ class Odd(nn.Module):
         return self.b(self.a(self.frozen(x)))
 
 
-def test_linear_by_hand():
+def test_linear_layer_costs_match_hand_calculation():
     workload = trace(nn.Linear(4, 2), 4)
     layer, loss = workload.layers
     assert (layer.name, loss.name) == ("", "(loss)")
     assert [(p.name, p.shape, p.index) for p in layer.parameters] == [("weight", (2, 4), 0), ("bias", (2,), 1)]
     assert (layer.forward_flop, layer.forward_bytes, layer.forward_fixed_bytes) == (16, 4 * (4 + 2), 4 * 10)
     assert layer.forward_fixed_flop == 0
-    # One product for the weight's gradient and a sum for the bias's; the input wants none.
+    # One matmul for the weight gradient and one sum for the bias. The input needs no gradient.
     assert (layer.backward_flop, layer.num_kernels, layer.num_backward_kernels) == (16 + 2, 1, 2)
     assert layer.activation == 16
 
@@ -72,15 +72,15 @@ def test_residual_and_functional_operations_have_layers():
     assert skip.num_backward_kernels == 0  # the input wants no gradient
 
 
-def test_backward_of_a_skip_belongs_to_the_skip():
+def test_skip_connection_backward_is_attributed_to_its_layer():
     workload = trace(nn.Sequential(nn.Linear(4, 4, bias=False), Residual()), 4)
     skip = workload.layers[1]
     assert (skip.name, skip.forward_flop, skip.backward_flop) == ("1.(functional)", 4, 4 + 4)  # and where paths join
 
 
 def test_tied_frozen_and_unused_parameters():
-    workload = trace(Odd(), 4)
-    assert names(workload) == {
+    workload = trace(TiedFrozenUnused(), 4)
+    assert parameters_by_layer(workload) == {
         "frozen": [],
         "a": ["a.weight"],
         "b": ["b.bias"],
@@ -93,10 +93,10 @@ def test_tied_frozen_and_unused_parameters():
     assert layers[UNUSED].num_kernels == 0
     assert (
         layers["b"].backward_fixed_flop + layers["a"].backward_fixed_flop == 16
-    )  # the two gradients of the tied one meet
+    )  # the two gradients of the tied weight are added
 
 
-def test_parameters_used_by_no_leaf():
+def test_parameters_used_outside_leaves_belong_to_functional_layer():
     class Scale(nn.Module):
         def __init__(self):
             super().__init__()
@@ -105,12 +105,16 @@ def test_parameters_used_by_no_leaf():
         def forward(self, x):
             return F.linear(x * self.scale, self.inner.weight)
 
-    assert names(trace(Scale(), 4)) == {"(functional)": ["scale", "inner.weight"], "(loss)": [], UNUSED: ["inner.bias"]}
+    assert parameters_by_layer(trace(Scale(), 4)) == {
+        "(functional)": ["scale", "inner.weight"],
+        "(loss)": [],
+        UNUSED: ["inner.bias"],
+    }
 
 
 def test_a_leaf_called_twice_is_two_layers():
     layer = nn.Linear(4, 4, bias=False)
-    assert names(trace(nn.Sequential(layer, nn.ReLU(inplace=True), layer), 4)) == {
+    assert parameters_by_layer(trace(nn.Sequential(layer, nn.ReLU(inplace=True), layer), 4)) == {
         "0": ["0.weight"],
         "1": [],
         "0#2": [],
@@ -118,7 +122,7 @@ def test_a_leaf_called_twice_is_two_layers():
     }
 
 
-def test_the_module_is_left_alone():
+def test_tracing_does_not_modify_module():
     module = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.ReLU())
     before = {name: tensor.clone() for name, tensor in module.state_dict().items()}
     trace(module, 1, 5, 5)
@@ -127,7 +131,7 @@ def test_the_module_is_left_alone():
     assert not any(m._forward_hooks or m._forward_pre_hooks for m in module.modules())
 
 
-def test_the_update_is_counted():
+def test_optimizer_step_is_traced():
     def counted(optimizer):
         workload = trace(nn.Linear(4, 2), 4, optimizer=optimizer)
         return workload.optimizer_state, workload.update_traffic, workload.update_flop, workload.update_kernels
@@ -138,12 +142,12 @@ def test_the_update_is_counted():
     assert (state, round(traffic)) == (2, 19)
 
 
-def test_a_loss_that_is_none():
+def test_non_scalar_loss_raises():
     with pytest.raises(TaskError, match="one number"):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda out: out, name="test", source="chosen")
 
 
-def test_digits():
+def test_digits_workload_matches_hand_calculation():
     workload = task_workload(Digits())
     assert workload.num_parameters == 38_282
     convolution = workload.layers[2]

@@ -1,4 +1,4 @@
-"""DLRM: scores by hand, and what its look-ups cost."""
+"""Tests of DLRM's logits and the cost of its embedding lookups."""
 
 import itertools
 
@@ -11,7 +11,7 @@ from geartrain.models.zoo.dlrm import DLRM, DLRMSize
 SIZE = DLRMSize(bottom=(3, 6, 4), rows=(5, 7), top=(5, 1), lookups=2)
 
 
-def test_scores_by_hand():
+def test_logits_match_hand_calculation():
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         model = DLRM(SIZE)
@@ -27,18 +27,18 @@ def test_scores_by_hand():
     torch.testing.assert_close(model(dense, indices), expected)
 
 
-def test_a_stand_in_has_its_parameters():
+def test_proxy_model_has_dlrm_parameters():
     names = [name for name, _ in WorkloadTask(get_workload("dlrm-ddp")).model(0).named_parameters()]
     assert names[:2] == ["bottom.0.weight", "bottom.0.bias"] and names[-1] == "top.8.bias"
     assert len(names) == 2 * 3 + 8 + 2 * 5
 
 
-def test_a_look_up_reads_its_rows_and_no_others():
+def test_lookup_reads_only_selected_rows():
     workload = get_workload("dlrm:lookups=10,skew=1.05")
     table = next(layer for layer in workload.layers if layer.name == "tables.3")
     (bag,) = (kernel for kernel in table.forward_kernels if kernel.lookup)
     rows, out, numbers = 10 * 64 * 4, 64 * 4, 10 * 8
-    # Beside them: where each bag begins, and two more outputs of whole numbers.
+    # In addition: the bag offsets and two more integer outputs.
     assert rows + out + numbers <= bag.nbytes[1] <= rows + out + 3 * numbers + 3 * 8
     assert (bag.nbytes[0], bag.flop) == (0, (0, 10 * 64))
     assert (bag.lookup.rows, bag.lookup.width, bag.lookup.per_sample, bag.lookup.skew) == (1_000_000, 64, 10, 1.05)

@@ -1,4 +1,4 @@
-"""Blocks of any model, found in its structure, with what goes from one to the next."""
+"""Tests for the detection of blocks and their output activations."""
 
 import pytest
 import torch
@@ -6,19 +6,19 @@ from torch import nn
 
 from geartrain.models import PRESETS
 from geartrain.models.tasks import TASKS
-from geartrain.models.tracing.tracer import module_parts, task_workload
+from geartrain.models.tracing.tracer import module_blocks, task_workload
 from geartrain.perf.capture.blocks import block_names
 
 
-def parts(name):
+def preset_blocks(name):
     preset = PRESETS[name]
-    own = {key: value[0] if isinstance(value, tuple) else value for key, value in preset.settings.items()}
+    own = {key: value[0] if isinstance(value, tuple) else value for key, value in preset.options.items()}
     own.pop("skew", None)
     if "num_layers" in own:
         own["num_layers"] = 8
     with torch.device("meta"):
         module, example = preset.model(**own), preset.example(**own)
-    return module, module_parts(module, example if isinstance(example, tuple) else (example,))
+    return module, module_blocks(module, example if isinstance(example, tuple) else (example,))
 
 
 OTHER_SIZES = {
@@ -26,40 +26,40 @@ OTHER_SIZES = {
     *("gpt3-6.7b", "gpt3-175b", "llama-7b", "llama2-13b", "llama3-70b", "t5-base", "t5-large", "t5-3b", "t5-11b"),
     *("dlrm-ddp", "dlrm-mlperf"),
 }
-"""Presets that have the modules of another one, only more or larger."""
+"""Presets that differ from another preset only in size."""
 
 
 @pytest.mark.parametrize("name", [name for name in PRESETS if name not in OTHER_SIZES])
-def test_every_kind_of_model_names_its_blocks(name):
-    """They hold all parameters, each once but for shared ones."""
-    module, found = parts(name)
+def test_each_parameter_belongs_to_exactly_one_block(name):
+    """Tied parameters are counted under their first name only."""
+    module, found = preset_blocks(name)
     assert len(found) > 7
     for parameter, _ in module.named_parameters():
-        homes = [part for part in found if part.holds(parameter)]
+        homes = [part for part in found if part.contains(parameter)]
         assert len(homes) == 1, parameter
 
 
-def test_a_decoder_is_a_chain_with_its_scores_at_the_end():
-    _, found = parts("llama2-7b")
+def test_decoder_is_a_chain_ending_in_logits():
+    _, found = preset_blocks("llama2-7b")
     assert [part.modules for part in found[:2]] == [("embedding",), ("block0",)]
     assert [part.shape for part in found[-2:]] == [(4096, 4096), (4096, 32_000)]
-    assert all(part.single and not part.shared for part in found)
+    assert all(part.has_single_output and not part.tied_parameters for part in found)
 
 
-def test_scores_that_are_the_embedding_are_told():
-    _, found = parts("gpt2")
-    assert [part.modules for part in found if part.shared] == [("embedding",), ("head",)]
+def test_tied_embedding_and_lm_head_are_reported():
+    _, found = preset_blocks("gpt2")
+    assert [part.modules for part in found if part.tied_parameters] == [("embedding",), ("head",)]
 
 
-def test_what_was_encoded_goes_with_every_block_that_decodes():
-    _, found = parts("t5-small")
+def test_decoder_block_output_includes_encoder_states():
+    _, found = preset_blocks("t5-small")
     decoding = next(part for part in found if part.modules == ("decoder.block.2",))
-    assert not decoding.single
-    assert decoding.shape == (2 * 512 * 512,)  # beside the text as decoded so far
+    assert not decoding.has_single_output
+    assert decoding.shape == (2 * 512 * 512,)  # encoder and decoder states
 
 
-class Own(nn.Module):
-    """As people write them: parts in the constructor, a list of layers, a branch that is used later."""
+class SkipConnectionModel(nn.Module):
+    """A typical user model with submodules, a layer list and a long skip connection."""
 
     def __init__(self):
         super().__init__()
@@ -75,9 +75,16 @@ class Own(nn.Module):
         return self.last(x + first)
 
 
-def test_a_module_of_the_user_has_blocks_from_its_structure():
-    assert block_names(Own()) == ("first", "layers.0.0", "layers.0.1", "layers.1.0", "layers.1.1", "last")
-    found = module_parts(Own(), [torch.empty(1, 4)])
+def test_user_module_blocks_follow_its_structure():
+    assert block_names(SkipConnectionModel()) == (
+        "first",
+        "layers.0.0",
+        "layers.0.1",
+        "layers.1.0",
+        "layers.1.1",
+        "last",
+    )
+    found = module_blocks(SkipConnectionModel(), [torch.empty(1, 4)])
     assert [part.modules for part in found] == [
         ("first",),
         ("layers.0.0", "layers.0.1"),
@@ -88,5 +95,5 @@ def test_a_module_of_the_user_has_blocks_from_its_structure():
 
 
 @pytest.mark.parametrize("name", TASKS)
-def test_every_task_names_its_blocks(name):
-    assert len(task_workload(TASKS[name]()).parts) >= 3
+def test_every_task_has_at_least_three_blocks(name):
+    assert len(task_workload(TASKS[name]()).blocks) >= 3

@@ -1,4 +1,4 @@
-"""Kernels out of tracing: the sums of a layer, and the very operations that run at another batch size."""
+"""Tests that traced kernels sum to their layers and predict the operators at other batch sizes."""
 
 from collections import Counter
 
@@ -8,13 +8,13 @@ from torch import Tensor, nn
 
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.models.tracing.tracer import trace_workload
-from geartrain.perf.capture.op_cost import FREE, OpCosts
-from geartrain.perf.compute.compute import backward_work, forward_work, update_work
-from geartrain.perf.workload.spec import Lookup
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.compute.compute import backward_op_cost, forward_op_cost, update_op_cost
+from geartrain.perf.workload.spec import EmbeddingLookup
 
 
 class Small(nn.Module):
-    """A look-up, convolutions, a norm, a repeated block, a residual sum."""
+    """A model with an embedding, repeated residual blocks, a convolution and a norm."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,16 +30,16 @@ class Small(nn.Module):
         return self.norm(self.wide(x))
 
 
-class _Keys(DispatchMode):
+class _OpKeyRecorder(DispatchMode):
     def __init__(self) -> None:
         super().__init__()
         self.keys: list[object] = []
-        self._costs = OpCosts()
+        self._costs = OpCostCache()
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         out = func(*args, **(kwargs or {}))
         work = self._costs(func, args, kwargs, out)
-        if work is not FREE:
+        if work is not ZERO_COST:
             self.keys.append(work.key)
         return out
 
@@ -50,26 +50,26 @@ def workload():
     return trace_workload(Small(), [example], lambda out: out.square().sum(), name="small", source="chosen")
 
 
-def test_they_are_what_runs_at_another_batch(workload):
+def test_kernels_match_operators_at_untraced_batch_size(workload):
     model, places = Small(), torch.zeros(7, 5, dtype=torch.long)
-    with _Keys() as seen:
+    with _OpKeyRecorder() as seen:
         model(places).square().sum().backward()
     foretold = Counter(
         part.key
         for layer in workload.layers
-        for work in (forward_work(workload, layer, 7), backward_work(workload, layer, 7))
-        for part in work.parts
+        for work in (forward_op_cost(workload, layer, 7), backward_op_cost(workload, layer, 7))
+        for part in work.kernels
     )
     assert foretold == Counter(seen.keys)
 
 
 @pytest.mark.parametrize("samples", [1, 4, 9])
-def test_they_add_up_to_their_layer(workload, samples):
+def test_kernel_costs_sum_to_layer_cost(workload, samples):
     for layer in workload.layers:
-        for work in (forward_work(workload, layer, samples), backward_work(workload, layer, samples)):
-            assert len(work.parts) == work.num_kernels
-            assert sum(part.flop for part in work.parts) == pytest.approx(work.flop)
-            assert sum(part.nbytes for part in work.parts) == pytest.approx(work.nbytes)
+        for work in (forward_op_cost(workload, layer, samples), backward_op_cost(workload, layer, samples)):
+            assert len(work.kernels) == work.num_kernels
+            assert sum(part.flop for part in work.kernels) == pytest.approx(work.flop)
+            assert sum(part.nbytes for part in work.kernels) == pytest.approx(work.nbytes)
 
 
 def test_equal_blocks_share_their_kernels(workload):
@@ -78,18 +78,18 @@ def test_equal_blocks_share_their_kernels(workload):
     assert all(block.forward_kernels is blocks[0].forward_kernels for block in blocks)
 
 
-def test_a_look_up_says_of_what(workload):
+def test_embedding_kernel_records_table_shape(workload):
     (layer,) = (layer for layer in workload.layers if layer.name == "words")
-    assert layer.forward_kernels[0].lookup == Lookup(rows=11, width=6, per_sample=5.0)
+    assert layer.forward_kernels[0].lookup == EmbeddingLookup(rows=11, width=6, per_sample=5.0)
 
 
-def test_the_update_is_what_the_optimizer_runs(workload):
+def test_update_kernels_match_optimizer_operators(workload):
     model = Small()
     for parameter in model.parameters():
         parameter.grad = torch.ones_like(parameter)
     update = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, foreach=False)
     update.step()
-    with _Keys() as seen:
+    with _OpKeyRecorder() as seen:
         update.step()
     example = torch.empty(1, 5, dtype=torch.long)
     found = trace_workload(
@@ -100,14 +100,14 @@ def test_the_update_is_what_the_optimizer_runs(workload):
         source="chosen",
         optimizer=lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9, foreach=False),
     )
-    whole = update_work(found)
-    assert Counter(part.key for part in whole.parts) == Counter(seen.keys)
-    assert sum(part.nbytes for part in whole.parts) == pytest.approx(whole.nbytes)
-    assert update_work(found, 5).parts == ()
-    assert update_work(workload).parts == ()
+    whole = update_op_cost(found)
+    assert Counter(part.key for part in whole.kernels) == Counter(seen.keys)
+    assert sum(part.nbytes for part in whole.kernels) == pytest.approx(whole.nbytes)
+    assert update_op_cost(found, 5).kernels == ()
+    assert update_op_cost(workload).kernels == ()
 
 
-def test_a_layer_whose_operations_change_with_the_batch_has_none():
+def test_layer_with_batch_dependent_operators_has_no_kernel_list():
     class Odd(nn.Module):
         def __init__(self) -> None:
             super().__init__()

@@ -1,4 +1,4 @@
-"""Live bytes of a step on shapes, by hand and against the allocations of real tensors."""
+"""Tests of traced memory against hand calculations and real allocations."""
 
 import pytest
 import torch
@@ -9,59 +9,63 @@ from torch.nn import functional as F
 
 from geartrain.models.tracing.tracer import trace_step
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.perf.capture.memory_tracker import Footprint, measured_peak, upper_envelope
-from geartrain.perf.memory import highest
+from geartrain.perf.capture.memory_tracker import AllocationTracker, measure_peak_bytes, upper_envelope
+from geartrain.perf.memory import peak_bytes_at
 
 
-def memory_shape(model, step, optimizer):
+def trace_memory(model, step, optimizer):
     return trace_step(model, step, name="made", source="here", optimizer=optimizer).memory
 
 
-def line(model, samples):
+def linear_step(model, samples):
     return model(torch.empty(samples, 4, device=next(model.parameters()).device)).sum()
 
 
-def test_of_a_linear_layer_by_hand():
+def test_linear_layer_memory_matches_hand_calculation():
     """4 -> 3 without bias: inputs of 16 bytes a sample, outputs of 12, one gradient of 48 bytes, a loss of 4."""
-    shape = memory_shape(nn.Linear(4, 3, bias=False), line, None)
+    shape = trace_memory(nn.Linear(4, 3, bias=False), linear_step, None)
     assert (shape.buffers, shape.update) == (0, 0)
-    assert shape.forward == ((4.0, 28.0),)  # the sum is there before the outputs go
-    # The outputs have gone. The loss, the gradient that backward starts from, and that of the weights.
+    assert shape.forward == ((4.0, 28.0),)  # the loss is allocated before the outputs are freed
+    # The outputs are freed. The loss, the seed gradient and the weight gradient remain.
     assert shape.backward_fresh == ((4.0 + 4.0 + 48.0, 16.0),)
-    assert shape.backward_kept == shape.backward_fresh  # it is not moved before it is made
+    assert shape.backward_kept == shape.backward_fresh  # a gradient is moved only after it is computed
 
 
-def test_gradients_that_have_moved_are_left_out():
+def test_preallocated_gradients_are_excluded_from_backward_peak():
     """Two layers of 4 x 4: when the gradient of the first is made, that of the second has moved."""
-    shape = memory_shape(nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False)), line, None)
-    # No samples: the loss, what backward starts from, and the gradients of 64 bytes.
-    assert highest(shape.backward_fresh, 0) == 4 + 4 + 2 * 64
-    assert highest(shape.backward_kept, 0) == 4 + 4 + 64
+    shape = trace_memory(nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False)), linear_step, None)
+    # At batch size 0: the loss, the seed gradient and the 64-byte gradients.
+    assert peak_bytes_at(shape.backward_fresh, 0) == 4 + 4 + 2 * 64
+    assert peak_bytes_at(shape.backward_kept, 0) == 4 + 4 + 64
 
 
-def test_of_each_layer():
-    """What is held while it runs; the fullest of all is the fullest moment of the step."""
+def test_largest_layer_peak_equals_step_peak():
+    """Each layer's peak also covers the activations saved by earlier layers."""
     workload = trace_step(
-        gpt2(GPT2Size(hidden_size=16, num_layers=2, num_heads=2, seq_len=8)), words, name="made", source="here"
+        gpt2(GPT2Size(hidden_size=16, num_layers=2, num_heads=2, seq_len=8)), token_step, name="made", source="here"
     )
     layers, memory = [layer for layer in workload.layers if layer.forward_held], workload.memory
     for samples in (1, 50):
-        assert max(highest(layer.forward_held, samples) for layer in layers) == highest(memory.forward, samples)
-        assert max(highest(layer.backward_held, samples) for layer in layers) == highest(memory.backward_kept, samples)
-    before = 0.0  # kept for backward by the layers so far: the least that one of them holds
+        assert max(peak_bytes_at(layer.forward_held, samples) for layer in layers) == peak_bytes_at(
+            memory.forward, samples
+        )
+        assert max(peak_bytes_at(layer.backward_held, samples) for layer in layers) == peak_bytes_at(
+            memory.backward_kept, samples
+        )
+    before = 0.0  # activations saved so far, a lower bound on a layer's peak
     for layer in layers:
-        assert highest(layer.forward_held, 50) >= 50 * before
+        assert peak_bytes_at(layer.forward_held, 50) >= 50 * before
         before += layer.activation
 
 
-def words(model, samples):
+def token_step(model, samples):
     return model(torch.zeros(samples, 8, dtype=torch.long, device="meta")).sum()
 
 
-def test_buffers_and_what_is_not_trained():
+def test_buffers_include_frozen_parameters():
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
     model[0].bias.requires_grad_(False)
-    shape = memory_shape(model, line, None)
+    shape = trace_memory(model, linear_step, None)
     assert shape.buffers == 16 + 2 * 16 + 8  # the bias; mean, variance, and how many batches there were (int64)
 
 
@@ -72,10 +76,10 @@ def test_buffers_and_what_is_not_trained():
         (lambda p: torch.optim.AdamW(p, lr=0.1, foreach=True), 1),  # roots of all second moments at a time
     ],
 )
-def test_temporaries_of_an_update(optimizer, copies):
+def test_optimizer_temporaries_are_counted(optimizer, copies):
     model = nn.Sequential(nn.Linear(40, 30), nn.Linear(30, 20))
     nbytes = sum(p.nbytes for p in model.parameters())
-    update = memory_shape(model, lambda m, n: m(torch.empty(n, 40, device="meta")).sum(), optimizer).update
+    update = trace_memory(model, lambda m, n: m(torch.empty(n, 40, device="meta")).sum(), optimizer).update
     assert update == pytest.approx(copies * nbytes, abs=100)
 
 
@@ -93,13 +97,13 @@ class Small(nn.Module):
         return self.head(self.body(x))
 
 
-def classified(model, samples):
+def classifier_step(model, samples):
     device = next(model.parameters()).device
     scores = model(torch.zeros(samples, 3, 32, 32, device=device))
     return F.cross_entropy(scores, torch.zeros(samples, dtype=torch.long, device=device))
 
 
-def spoken(model, samples):
+def language_model_step(model, samples):
     words = torch.zeros(samples, 16, dtype=torch.long, device=next(model.parameters()).device)
     return F.cross_entropy(model(words).flatten(0, 1), words.flatten())
 
@@ -109,9 +113,9 @@ def language_model():
 
 
 @pytest.mark.parametrize("samples", [1, 3, 40])
-@pytest.mark.parametrize(("make", "step"), [(Small, classified), (language_model, spoken)])
-def test_as_many_bytes_as_real_tensors_take(make, step, samples):
-    """The batches are others than those that are traced; what the profiler counts knows nothing of shapes."""
+@pytest.mark.parametrize(("make", "step"), [(Small, classifier_step), (language_model, language_model_step)])
+def test_predicted_peak_matches_real_allocations(make, step, samples):
+    """The batch sizes differ from the traced ones, and the profiler measures independently."""
     model = make()
 
     def run():
@@ -120,45 +124,45 @@ def test_as_many_bytes_as_real_tensors_take(make, step, samples):
     run()
     for p in model.parameters():
         p.grad = None
-    shape = memory_shape(model, step, None)
-    predicted = max(highest(shape.forward, samples), highest(shape.backward_fresh, samples))
-    assert predicted == pytest.approx(measured_peak(run), rel=0.02)
+    shape = trace_memory(model, step, None)
+    predicted = max(peak_bytes_at(shape.forward, samples), peak_bytes_at(shape.backward_fresh, samples))
+    assert predicted == pytest.approx(measure_peak_bytes(run), rel=0.02)
 
 
-def test_the_fullest_moment_changes_with_the_batch():
-    """Few samples: the gradient of the large layer is being made. Many: that of the first activations."""
-    (large_layer, few), (small, many) = memory_shape(Small(), classified, None).backward_kept
+def test_peak_location_depends_on_batch_size():
+    """Small batches peak at the large layer's gradient, large ones at the first activation gradient."""
+    (large_layer, few), (small, many) = trace_memory(Small(), classifier_step, None).backward_kept
     assert large_layer > 8 * 16 * 16 * 300 * 4 > small and few < many
 
 
-def test_measured_peak_by_hand():
+def test_measured_peak_matches_hand_calculation():
     def run():
         kept = [torch.empty(1000)]
         kept.append(torch.empty(500))
         del kept[0]
         kept.append(torch.empty(200, dtype=torch.float64))
 
-    assert measured_peak(run) == 6000
-    assert measured_peak(lambda: None) == 0
+    assert measure_peak_bytes(run) == 6000
+    assert measure_peak_bytes(lambda: None) == 0
 
 
-def test_a_footprint_leaves_out_what_was_there():
+def test_tracker_ignores_preexisting_tensors():
     there = torch.empty(100, device="meta")
-    footprint = Footprint()
+    footprint = AllocationTracker()
     with footprint:
         there.add_(1)
         half = there[:50]
         torch.add(half, 1, out=there[50:])
         made = there * 2
         made = made + 1
-    assert (footprint.live, footprint.most) == (400, 800)
+    assert (footprint.live_bytes, footprint.peak_bytes) == (400, 800)
     del made
-    assert footprint.live == 0
+    assert footprint.live_bytes == 0
 
 
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 50)), min_size=1, max_size=12), st.integers(1, 400))
-def test_an_envelope_is_the_highest_of_all_lines(lines, samples):
+def test_upper_envelope_equals_maximum_of_lines(lines, samples):
     envelope = upper_envelope([(float(fixed), float(each)) for fixed, each in lines])
-    assert highest(envelope, samples) == max(fixed + samples * each for fixed, each in lines)
+    assert peak_bytes_at(envelope, samples) == max(fixed + samples * each for fixed, each in lines)
     assert len(envelope) <= len(lines)

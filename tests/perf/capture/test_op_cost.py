@@ -1,4 +1,4 @@
-"""The work of single operations by hand; real and meta tensors, first and second look alike."""
+"""Tests of operator costs on real and meta tensors, with and without caching."""
 
 import pytest
 import torch
@@ -6,32 +6,32 @@ from torch import nn
 from torch.nn import functional as F
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.perf.capture.op_cost import FREE, OpCosts, work_of
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, estimate_op_cost
 
 
 class Recorder(DispatchMode):
     def __init__(self):
         super().__init__()
-        self.costs, self.works = OpCosts(), []
+        self.costs, self.works = OpCostCache(), []
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         out = func(*args, **(kwargs or {}))
-        work = work_of(func, args, kwargs, out)
+        work = estimate_op_cost(func, args, kwargs, out)
         assert self.costs(func, args, kwargs, out) == self.costs(func, args, kwargs, out) == work
-        if work is not FREE:
+        if work is not ZERO_COST:
             self.works.append(work)
         return out
 
 
-def works(function, *shapes, device="meta", dtype=torch.float32):
+def op_costs_of(function, *shapes, device="meta", dtype=torch.float32):
     tensors = [torch.zeros(shape, dtype=dtype, device=device) for shape in shapes]
     with Recorder() as recorder:
         function(*tensors)
     return recorder.works
 
 
-def work(function, *shapes, **options):
-    (only,) = works(function, *shapes, **options)
+def op_cost_of(function, *shapes, **options):
+    (only,) = op_costs_of(function, *shapes, **options)
     return only
 
 
@@ -56,8 +56,8 @@ def work(function, *shapes, **options):
         (F.conv2d, [(2, 3, 8, 8), (4, 3, 3, 3)], 2 * 2 * 36 * 4 * 27, 2 * 3 * 64 + 4 * 27 + 2 * 4 * 36),
     ],
 )
-def test_by_hand(function, shapes, flop, elements, device):
-    done = work(function, *shapes, device=device)
+def test_op_cost_matches_hand_calculation(function, shapes, flop, elements, device):
+    done = op_cost_of(function, *shapes, device=device)
     assert (done.flop, done.nbytes, done.num_kernels) == (flop, 4 * elements, 1)
 
 
@@ -70,43 +70,43 @@ def test_by_hand(function, shapes, flop, elements, device):
         lambda a: torch.ones_like(a[0]),
     ],
 )
-def test_views_and_fresh_memory_are_free(function):
-    assert works(function, (6,)) == []
+def test_views_and_allocations_are_free(function):
+    assert op_costs_of(function, (6,)) == []
 
 
-def test_gathering_reads_what_it_takes():
+def test_gather_and_scatter_count_only_indexed_elements():
     index = torch.zeros(3, dtype=torch.long, device="meta")
-    assert work(lambda a: F.embedding(index, a), (100, 5)).nbytes == 3 * 8 + 2 * 4 * 15
+    assert op_cost_of(lambda a: F.embedding(index, a), (100, 5)).nbytes == 3 * 8 + 2 * 4 * 15
     source = torch.zeros(3, 5, device="meta")
-    assert work(lambda a: a.index_add_(0, index, source), (100, 5)).nbytes == 3 * 8 + 3 * 4 * 15
+    assert op_cost_of(lambda a: a.index_add_(0, index, source), (100, 5)).nbytes == 3 * 8 + 3 * 4 * 15
 
 
 @pytest.mark.parametrize(
     ("dtype", "name"),
     [(torch.float64, "fp64"), (torch.bfloat16, "bf16"), (torch.int64, "fp32"), (torch.int8, "int8")],
 )
-def test_types(dtype, name):
-    done = work(torch.add, (6,), (6,), dtype=dtype)
+def test_cost_follows_dtype(dtype, name):
+    done = op_cost_of(torch.add, (6,), (6,), dtype=dtype)
     assert (done.dtype, done.nbytes) == (name, 18 * dtype.itemsize)
 
 
-def test_key_tells_operation_shapes_and_types():
-    done = work(torch.mm, (2, 3), (3, 4))
+def test_key_contains_operator_shapes_and_dtypes():
+    done = op_cost_of(torch.mm, (2, 3), (3, 4))
     assert done.key == ("aten.mm.default", ((2, 3), (3, 4), (2, 4)), ("float32", "float32", "float32"))
 
 
-def test_attention_counts_its_products():
-    forward, *_ = works(F.scaled_dot_product_attention, *[(2, 4, 16, 8)] * 3, device="cpu")
+def test_attention_flops_count_both_matmuls():
+    forward, *_ = op_costs_of(F.scaled_dot_product_attention, *[(2, 4, 16, 8)] * 3, device="cpu")
     assert forward.flop == 2 * (2 * 4 * 16 * 16 * 8 * 2)
 
 
-def test_backward_of_a_convolution_counts_the_gradients_asked_for():
+def test_convolution_backward_counts_only_requested_gradients():
     def flop_of_backward(wants_input):
         def run(x):
             conv = nn.Conv2d(3, 4, 3, bias=False, device="meta")
             conv(x.requires_grad_(wants_input)).sum().backward()
 
-        return sum(done.flop for done in works(run, (2, 3, 8, 8)) if "convolution_backward" in done.name)
+        return sum(done.flop for done in op_costs_of(run, (2, 3, 8, 8)) if "convolution_backward" in done.name)
 
     assert flop_of_backward(True) == 2 * flop_of_backward(False) == 4 * (2 * 36 * 4 * 27) * 1.0
 
@@ -119,21 +119,21 @@ def test_a_sparse_tensor_has_a_cost_too():
 
 
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
-def test_a_nested_tensor_costs_what_its_parts_do():
-    """In the layout that PyTorch computes as one operation; jagged ones it takes apart itself."""
+def test_nested_tensor_cost_equals_sum_of_components():
+    """Use the strided layout, which runs as one operator. PyTorch decomposes jagged tensors."""
     nested = torch.nested.nested_tensor([torch.ones(3, 4), torch.ones(5, 4)])
     weight = torch.ones(6, 4, requires_grad=True)
-    whole, padding = works(lambda: F.linear(nested, weight).to_padded_tensor(0.0))
+    whole, padding = op_costs_of(lambda: F.linear(nested, weight).to_padded_tensor(0.0))
     assert (whole.flop, whole.nbytes) == (2 * 8 * 4 * 6, 4 * (8 * 4 + 6 * 4 + 8 * 6))
     assert padding.nbytes == 4 * (8 * 6 + 2 * 5 * 6)
-    assert work(lambda: torch.matmul(nested, nested.transpose(1, 2))).flop == 2 * 4 * (3 * 3 + 5 * 5)
-    done = works(lambda: F.linear(nested, weight).to_padded_tensor(0.0).sum().backward())
+    assert op_cost_of(lambda: torch.matmul(nested, nested.transpose(1, 2))).flop == 2 * 4 * (3 * 3 + 5 * 5)
+    done = op_costs_of(lambda: F.linear(nested, weight).to_padded_tensor(0.0).sum().backward())
     (backward,) = [one for one in done if "linear_backward" in one.name]
     assert backward.flop == whole.flop  # only the weight wants a gradient
 
 
-def test_changing_numbers_leave_the_memory_small():
-    costs, add, a = OpCosts(), torch.ops.aten.add_.Tensor, torch.zeros(3)
+def test_changing_scalars_share_one_cache_entry():
+    costs, add, a = OpCostCache(), torch.ops.aten.add_.Tensor, torch.zeros(3)
     for step in range(5):
         costs(add, (a, a), {"alpha": -0.1 * step}, a)
-    assert len(costs._known) == 1
+    assert len(costs._cache) == 1

@@ -1,4 +1,4 @@
-"""Models that cannot be traced: which line, why, what to do."""
+"""Tests of the error messages for models that cannot be traced."""
 
 import pytest
 import torch
@@ -6,17 +6,17 @@ from torch import nn
 
 from geartrain.common.errors import TaskError
 from geartrain.models.tracing.tracer import trace_workload
-from geartrain.perf.capture.trace_errors import explained
+from geartrain.perf.capture.trace_errors import explain_trace_errors
 
 
-class Decides(nn.Linear):
+class BranchesOnValues(nn.Linear):
     def forward(self, x):
         if x.sum() > 0:
             x = x * 2
         return super().forward(x)
 
 
-class TakesOut(nn.Linear):
+class CallsItem(nn.Linear):
     def forward(self, x):
         factor = x.mean().item()
         return super().forward(x) * factor
@@ -27,34 +27,34 @@ class ToNumpy(nn.Linear):
         return super().forward(torch.tensor(x.numpy() * 2))
 
 
-class Selects(nn.Linear):
+class BooleanIndexing(nn.Linear):
     def forward(self, x):
         positive = x[x > 0]
         return super().forward(x) + positive.mean()
 
 
-class FromOutside(nn.Linear):
+class CreatesCpuTensor(nn.Linear):
     def forward(self, x):
         return super().forward(x) + torch.ones(2, device="cpu")
 
 
-class DoesNotFit(nn.Linear):
+class ShapeMismatch(nn.Linear):
     def forward(self, x):
         return super().forward(x) @ x
 
 
-class Inside(nn.Module):
-    """The line is that of the part, not of the whole."""
+class NestedBranch(nn.Module):
+    """A wrapper whose tracing error must name the line in its submodule."""
 
     def __init__(self, *sizes):
         super().__init__()
-        self.part = Decides(*sizes)
+        self.part = BranchesOnValues(*sizes)
 
     def forward(self, x):
         return self.part(x)
 
 
-def told(kind):
+def trace_error_reason(kind):
     with pytest.raises(TaskError) as caught:
         trace_workload(kind(4, 2), [torch.empty(1, 4)], lambda out: out.sum(), name="mine", source="-")
     place, _, reason = str(caught.value).partition(": ")
@@ -65,9 +65,9 @@ def told(kind):
     return reason
 
 
-@pytest.mark.parametrize("kind", [Decides, Inside])
-def test_a_branch_on_values(kind):
-    assert told(kind) == (
+@pytest.mark.parametrize("kind", [BranchesOnValues, NestedBranch])
+def test_data_dependent_branch_suggests_torch_where(kind):
+    assert trace_error_reason(kind) == (
         '"if x.sum() > 0:" decides by the values of a tensor, and a traced step has shapes only; '
         "use torch.where, or give the branch as an option"
     )
@@ -76,31 +76,33 @@ def test_a_branch_on_values(kind):
 @pytest.mark.parametrize(
     ("kind", "line", "reason"),
     [
-        (TakesOut, "factor = x.mean().item()", "takes a number out of a tensor"),
+        (CallsItem, "factor = x.mean().item()", "takes a number out of a tensor"),
         (ToNumpy, "return super().forward(torch.tensor(x.numpy() * 2))", "takes a number out of a tensor"),
-        (Selects, "positive = x[x > 0]", "has a result whose size depends on the values of a tensor"),
-        (DoesNotFit, "return super().forward(x) @ x", "fails on a step of shapes alone: RuntimeError: "),
+        (BooleanIndexing, "positive = x[x > 0]", "has a result whose size depends on the values of a tensor"),
+        (ShapeMismatch, "return super().forward(x) @ x", "fails on a step of shapes alone: RuntimeError: "),
     ],
 )
-def test_other_lines(kind, line, reason):
-    assert told(kind).startswith(f'"{line}" {reason}')
+def test_error_quotes_offending_line_and_reason(kind, line, reason):
+    assert trace_error_reason(kind).startswith(f'"{line}" {reason}')
 
 
-def test_what_a_forward_makes_on_the_cpu_has_a_shape_as_well():
-    """As places made by torch.arange without a device: real runs on a CPU work with it."""
-    assert trace_workload(FromOutside(4, 2), [torch.empty(1, 4)], lambda out: out.sum(), name="mine", source="-").layers
+def test_cpu_tensor_created_in_forward_is_traceable():
+    """Position ids from `torch.arange` without a device work in real CPU runs, so they must trace."""
+    assert trace_workload(
+        CreatesCpuTensor(4, 2), [torch.empty(1, 4)], lambda out: out.sum(), name="mine", source="-"
+    ).layers
 
 
-def test_a_loss_of_the_users():
+def test_error_in_user_loss_names_its_line():
     with pytest.raises(TaskError, match=r'test_untraceable.py:\d+: ".*loss.*" takes a number out of a tensor'):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda loss: float(loss.sum()), name="mine", source="-")
 
 
-def test_what_has_no_line_names_the_model():
+def test_error_without_user_frame_names_the_model():
     with pytest.raises(TaskError, match=r"^mine: it fails on a step of shapes alone: RuntimeError: "):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 5)], lambda out: out.sum(), name="mine", source="-")
 
 
-def test_our_own_errors_stay():
-    with pytest.raises(TaskError, match=r"^as it is$"), explained("mine"):
+def test_geartrain_errors_pass_through_unchanged():
+    with pytest.raises(TaskError, match=r"^as it is$"), explain_trace_errors("mine"):
         raise TaskError("as it is")

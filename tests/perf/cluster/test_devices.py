@@ -1,8 +1,8 @@
-"""Devices by name: figures that follow from each other, devices in cluster files, and what a wrong one says."""
+"""Tests of device presets, device references in cluster files, and their error messages."""
 
 import pytest
 
-from geartrain.common.errors import ClusterError, UnknownName
+from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.perf.cluster import list_devices, load_cluster, load_device, parse_cluster
 
 CLUSTER = """
@@ -31,13 +31,13 @@ CHIPS = {
 }
 
 
-def test_the_devices_there_are():
+def test_list_devices_returns_all_presets():
     assert {device.name for device in list_devices()} == set(CHIPS)
     assert all(device.summary and device.source and "\n" not in device.source for device in list_devices())
 
 
 @pytest.mark.parametrize("name", CHIPS)
-def test_rates_are_those_of_cores_and_clock(name):
+def test_fp32_rate_matches_cores_times_clock(name):
     cores, clock = CHIPS[name]
     device = load_device(name)
     assert device.name.lower() == name
@@ -45,7 +45,7 @@ def test_rates_are_those_of_cores_and_clock(name):
     assert device.power is not None and device.idle_power is None
 
 
-def test_tensor_cores():
+def test_tensor_core_rates_match_specifications():
     """Multiply-adds of a tensor core in a cycle, times cores and clock."""
     assert load_device("v100-sxm2-16gb").flops_of("fp16") == pytest.approx(640 * 64 * 2 * 1.53e9, rel=0.01)
     assert load_device("a100-sxm4-80gb").flops_of("bf16") == pytest.approx(432 * 256 * 2 * 1.41e9, rel=0.01)
@@ -56,17 +56,17 @@ def test_tensor_cores():
     ("cluster", "watts"),
     [("dgx-v100", 3500), ("dgx-2", 10_000), ("dgx-a100", 6500), ("dgx-h100", 10_200), ("dgx-b200", 14_300)],
 )
-def test_a_whole_machine_draws_what_its_data_sheet_says(cluster, watts):
+def test_node_power_matches_data_sheet(cluster, watts):
     group = load_cluster(cluster).nodes[0]
     assert group.power + group.devices_per_node * group.device.power == watts
 
 
-def test_a_cluster_file_names_a_device():
+def test_cluster_file_accepts_device_preset_name():
     cluster = parse_cluster(CLUSTER.replace("DEVICE", '"t4"'))
     assert cluster.nodes[0].device == load_device("t4")
 
 
-def test_a_cluster_file_names_a_file_of_a_device(tmp_path):
+def test_cluster_file_accepts_device_file_path(tmp_path):
     file = tmp_path / "gpu.toml"
     content = (
         'name = "g"\nmemory = "1 GiB"\nmemory_bandwidth = "1 GB/s"\nsource = "-"\nflops = { fp32 = "1 TFLOP/s" }\n'
@@ -87,8 +87,8 @@ def test_a_cluster_file_names_a_file_of_a_device(tmp_path):
         parse_cluster(CLUSTER.replace("DEVICE", f"'{file}'"))
 
 
-def test_unknown_devices_name_the_nearest():
-    with pytest.raises(UnknownName, match="no device is called 'h100'; did you mean 'h100-sxm5'"):
+def test_unknown_device_suggests_closest_name():
+    with pytest.raises(UnknownNameError, match="no device is called 'h100'; did you mean 'h100-sxm5'"):
         load_device("h100")
     with pytest.raises(ClusterError, match=r"nodes\[0\].device: no device is called 'h100'; did you mean 'h100-sxm5'"):
         parse_cluster(CLUSTER.replace("DEVICE", '"h100"'))
@@ -102,12 +102,12 @@ def test_unknown_devices_name_the_nearest():
         ("price = 3", "nodes[0].price: 3 is a bare number: which unit?"),
     ],
 )
-def test_watts_and_prices_have_units(line, problem):
+def test_power_and_price_require_units(line, problem):
     with pytest.raises(ClusterError) as caught:
         parse_cluster(CLUSTER.replace("DEVICE", f'"t4"\n{line}'))
     assert problem in str(caught.value)
 
 
-def test_a_price_per_hour():
+def test_price_and_power_convert_to_si_units():
     cluster = parse_cluster(CLUSTER.replace("DEVICE", '"t4"\nprice = "36 USD/h"\npower = "0.2 kW"'))
     assert (cluster.nodes[0].price, cluster.nodes[0].power) == (0.01, 200)

@@ -1,12 +1,12 @@
-"""Planned events in cluster files: what can be written, what comes back, and what is refused with what to do."""
+"""Tests of the parsing, serialization and validation of injected faults."""
 
 import math
 
 import pytest
 
 from geartrain.common.errors import ClusterError
-from geartrain.perf.cluster import Action, PlannedEvent, dump_cluster, load_cluster, parse_cluster
-from geartrain.perf.cluster.event_targets import targets
+from geartrain.perf.cluster import FaultAction, InjectedFault, dump_cluster, load_cluster, parse_cluster
+from geartrain.perf.cluster.event_targets import resolve_targets
 from geartrain.perf.cluster.events import parse_action
 
 FILE = dump_cluster(load_cluster("ethernet-1g"))
@@ -20,19 +20,19 @@ def with_event(*lines):
 @pytest.mark.parametrize(
     ("text", "action"),
     [
-        ("dies", Action("dies")),
-        ("dies for 1 h", Action("dies", lasts=3600.0)),
-        ("leaves for 90 s", Action("leaves", lasts=90.0)),
-        ("joins", Action("joins")),
-        ("slows to 0.3 for 10 s", Action("slows", 0.3, 10.0)),
-        ('slows  to .5 for "10 s"', Action("slows", 0.5, 10.0)),
-        ("down for 5 s", Action("down", lasts=5.0)),
-        ("loses 1 %", Action("loses", 0.01)),
-        ("loses 0.5% for 1 min", Action("loses", 0.005, 60.0)),
-        ("bandwidth 200 Mbit/s", Action("bandwidth", 25e6)),
+        ("dies", FaultAction("dies")),
+        ("dies for 1 h", FaultAction("dies", duration=3600.0)),
+        ("leaves for 90 s", FaultAction("leaves", duration=90.0)),
+        ("joins", FaultAction("joins")),
+        ("slows to 0.3 for 10 s", FaultAction("slows", 0.3, 10.0)),
+        ('slows  to .5 for "10 s"', FaultAction("slows", 0.5, 10.0)),
+        ("down for 5 s", FaultAction("down", duration=5.0)),
+        ("loses 1 %", FaultAction("loses", 0.01)),
+        ("loses 0.5% for 1 min", FaultAction("loses", 0.005, 60.0)),
+        ("bandwidth 200 Mbit/s", FaultAction("bandwidth", 25e6)),
     ],
 )
-def test_an_action_reads_as_a_phrase_and_comes_back(text, action):
+def test_action_string_round_trips(text, action):
     assert parse_action(text) == action
     assert parse_action(str(action)) == action
 
@@ -53,18 +53,18 @@ def test_an_action_reads_as_a_phrase_and_comes_back(text, action):
         (7, "7 is not an event"),
     ],
 )
-def test_what_cannot_happen_is_refused(text, words):
+def test_invalid_action_raises(text, words):
     with pytest.raises(ValueError) as error:
         parse_action(text)
     assert words in str(error.value)
 
 
-def test_a_duration_may_be_a_key_of_its_own():
+def test_duration_may_be_a_separate_key():
     (event,) = with_event('at = "90 s"', 'node = "node-3"', 'action = "slows to 0.3"', 'for = "10 s"').events
-    assert event == PlannedEvent(at=90.0, node="node-3", action="slows to 0.3 for 10 s")
+    assert event == InjectedFault(at=90.0, node="node-3", action="slows to 0.3 for 10 s")
 
 
-def test_a_file_with_events_comes_back_equal():
+def test_cluster_with_faults_round_trips():
     text = FILE + (
         '\n[[events]]\nevery = "20 min"\nnode = "all"\naction = "dies for 1 h"\n'
         '\n[[events]]\nat = "1 s"\nlink = "node-2.up"\naction = "loses 1.5 %"\n[recovery]\ndetect = "1 s"\n'
@@ -91,36 +91,39 @@ def test_a_file_with_events_comes_back_equal():
         (['att = "1 s"', "node = 1", 'action = "dies"'], "unknown key (did you mean 'at'?)"),
     ],
 )
-def test_a_wrong_event_is_told_with_its_place(lines, words):
+def test_invalid_fault_error_names_its_key(lines, words):
     with pytest.raises(ClusterError) as error:
         with_event(*lines)
     assert words in str(error.value)
     assert "events[0]" in str(error.value)
 
 
-def names(cluster, link, links, num_nodes=4):
-    """For each wire that `link` names: which of the links are its."""
-    event = PlannedEvent(at=0.0, link=link, action="loses 1 %")
-    return [[name for name in links if target.links.fullmatch(name)] for target in targets(cluster, event, num_nodes)]
+def matched_links(cluster, link, links, num_nodes=4):
+    """Return the names in `links` that match each target of the reference `link`."""
+    event = InjectedFault(at=0.0, link=link, action="loses 1 %")
+    return [
+        [name for name in links if target.links.fullmatch(name)]
+        for target in resolve_targets(cluster, event, num_nodes)
+    ]
 
 
-def test_a_link_is_a_machine_s_wire_or_one_way_of_it():
+def test_link_reference_selects_one_or_both_directions():
     star, links = load_cluster("ethernet-1g"), ["node-1.up", "node-1.down", "node-11.up", "node-2.0.up", "node-2.1.up"]
-    assert names(star, "node-1", links) == [["node-1.up", "node-1.down"]]
-    assert names(star, "node-1.down", links) == [["node-1.down"]]
-    assert names(star, 2, links) == [["node-2.0.up", "node-2.1.up"]]
-    assert len(names(star, "all", links)) == 4
+    assert matched_links(star, "node-1", links) == [["node-1.up", "node-1.down"]]
+    assert matched_links(star, "node-1.down", links) == [["node-1.down"]]
+    assert matched_links(star, 2, links) == [["node-2.0.up", "node-2.1.up"]]
+    assert len(matched_links(star, "all", links)) == 4
     ways = ["here-0>here-1", "here-1>here-0", "here-0>there-0", "there-1>here-1"]
-    assert names(MATRIX, "here-0>there-0", ways) == [["here-0>there-0"]]
-    assert names(MATRIX, "here-0", ways) == [["here-0>here-1", "here-1>here-0", "here-0>there-0"]]
+    assert matched_links(MATRIX, "here-0>there-0", ways) == [["here-0>there-0"]]
+    assert matched_links(MATRIX, "here-0", ways) == [["here-0>here-1", "here-1>here-0", "here-0>there-0"]]
     racks = load_cluster("examples/clusters/racks.toml")
-    assert names(racks, "switch/leaf-0", ["switch/leaf-0.up", "switch/leaf-0.down", "switch/leaf-1.up"]) == [
+    assert matched_links(racks, "switch/leaf-0", ["switch/leaf-0.up", "switch/leaf-0.down", "switch/leaf-1.up"]) == [
         ["switch/leaf-0.up", "switch/leaf-0.down"]
     ]
 
 
-def test_machines_that_a_run_does_not_use_are_left_alone():
-    event = PlannedEvent(at=0.0, node="node-7", action="dies")
-    assert [t.name for t in targets(load_cluster("ethernet-1g"), event, 8)] == ["node-7"]
-    assert not [*targets(load_cluster("ethernet-1g"), event, 4)]
-    assert math.isinf(event.action.lasts)
+def test_faults_skip_unused_nodes():
+    event = InjectedFault(at=0.0, node="node-7", action="dies")
+    assert [t.name for t in resolve_targets(load_cluster("ethernet-1g"), event, 8)] == ["node-7"]
+    assert not [*resolve_targets(load_cluster("ethernet-1g"), event, 4)]
+    assert math.isinf(event.action.duration)

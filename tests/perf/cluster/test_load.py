@@ -1,4 +1,4 @@
-"""Cluster files: presets, what a wrong file says, and that dumped clusters load back equal."""
+"""Tests of cluster files: presets, error messages and round trips."""
 
 import pickle
 from pathlib import Path
@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from geartrain.common.errors import ClusterError, UnknownName
+from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.perf.cluster import Cluster, dump_cluster, list_presets, load_cluster, parse_cluster
 
-GOOD = """
+VALID_TOML = """
 name = "pair"
 source = "chosen"
 [[nodes]]
@@ -20,13 +20,13 @@ device = {name = "d", memory = "16 GiB", memory_bandwidth = "900 GB/s", flops = 
 kind = "star"
 link = { bandwidth = "25 Gbit/s", latency = "50 us" }
 """
-MATRIX = GOOD.split("[topology]")[0] + (
+MATRIX = VALID_TOML.split("[topology]")[0] + (
     '[topology]\nkind = "matrix"\nbandwidth = [["-", "1 Gbit/s"], ["2 Gbit/s", "-"]]\n'
     'latency = [["-", "3 ms"], ["4 ms", "-"]]\n'
 )
 
 
-def refused(text):
+def parse_errors(text):
     with pytest.raises(ClusterError) as caught:
         parse_cluster(text, "lab.toml")
     first, *problems = str(caught.value).split("\n")
@@ -35,13 +35,13 @@ def refused(text):
     return [problem.strip() for problem in problems]
 
 
-def only(text):
-    (problem,) = refused(text)
+def single_parse_error(text):
+    (problem,) = parse_errors(text)
     return problem
 
 
-def test_good_file():
-    cluster = parse_cluster(GOOD)
+def test_valid_file_parses():
+    cluster = parse_cluster(VALID_TOML)
     assert cluster.num_nodes == 2
     assert cluster.nodes[0].device.flops == {"fp32": 15.7e12}
     assert cluster.topology.link.goodput == 3.125e9
@@ -49,7 +49,7 @@ def test_good_file():
 
 
 @pytest.mark.parametrize("preset", list_presets(), ids=lambda preset: preset.name)
-def test_presets(preset):
+def test_preset_loads_and_round_trips(preset):
     cluster = load_cluster(preset.name)
     assert (cluster.name, cluster.summary, cluster.source) == preset
     assert preset.summary and preset.source and "\n" not in preset.summary + preset.source
@@ -57,7 +57,7 @@ def test_presets(preset):
     assert hash(pickle.loads(pickle.dumps(cluster))) == hash(cluster)
 
 
-def test_the_presets_there_are():
+def test_list_presets_returns_all_names():
     assert [preset.name for preset in list_presets()] == [
         "ac922",
         "dgx-2",
@@ -80,64 +80,64 @@ def test_the_presets_there_are():
 
 
 @pytest.mark.parametrize("gigabits", [1, 10, 25, 100])
-def test_ethernet_presets_are_textbook_wires(gigabits):
+def test_ethernet_presets_have_ideal_links(gigabits):
     wire = load_cluster(f"ethernet-{gigabits}g").topology.link
     assert (wire.goodput, wire.latency) == (gigabits * 125e6, 50e-6)
 
 
-def test_unknown_preset_names_the_nearest():
-    with pytest.raises(UnknownName) as caught:
+def test_unknown_preset_suggests_closest_name():
+    with pytest.raises(UnknownNameError) as caught:
         load_cluster("ethernet-52g")
     assert "no cluster preset is called 'ethernet-52g'; did you mean 'ethernet-25g'?" in str(caught.value)
     assert "v100x8-25g" in str(caught.value)
 
 
-def test_files_by_path(tmp_path):
+def test_cluster_loads_from_path(tmp_path):
     file = tmp_path / "lab.toml"
-    file.write_text(GOOD, encoding="utf-8")
-    assert load_cluster(file) == load_cluster(str(file)) == parse_cluster(GOOD)
+    file.write_text(VALID_TOML, encoding="utf-8")
+    assert load_cluster(file) == load_cluster(str(file)) == parse_cluster(VALID_TOML)
     with pytest.raises(ClusterError, match=r"cannot read cluster file .*absent\.toml"):
         load_cluster(tmp_path / "absent.toml")
     with pytest.raises(ClusterError, match="cannot read cluster file"):
         load_cluster(Path("absent"))
 
 
-def test_what_is_no_toml():
+def test_invalid_toml_raises():
     with pytest.raises(ClusterError, match=r"lab\.toml is not valid TOML: .*line 1"):
         parse_cluster("name = x", "lab.toml")
 
 
-def test_unknown_keys_name_the_nearest_where_they_stand():
-    assert only(GOOD.replace("source =", "memry = 1, source =").replace("memry = 1, ", "", 1)) == (
+def test_unknown_key_error_gives_path_and_suggestion():
+    assert single_parse_error(VALID_TOML.replace("source =", "memry = 1, source =").replace("memry = 1, ", "", 1)) == (
         "nodes[0].device.memry: unknown key (did you mean 'memory'?); "
         "known here: compute_capability, flops, idle_power, launch_overhead, memory, memory_bandwidth, "
         "multiprocessors, name, power, source"
     )
-    assert only("sumary = 'x'\n" + GOOD).startswith(
+    assert single_parse_error("sumary = 'x'\n" + VALID_TOML).startswith(
         "sumary: unknown key (did you mean 'summary'?); known here: arrival_rate, batch_split, collectives,"
     )
-    assert only(GOOD.replace("latency", "mtuu = 1, latency")).startswith(
+    assert single_parse_error(VALID_TOML.replace("latency", "mtuu = 1, latency")).startswith(
         "topology.link.mtuu: unknown key (did you mean 'mtu'?)"
     )
-    assert only(GOOD + "core_latency = '1 us'").startswith(
+    assert single_parse_error(VALID_TOML + "core_latency = '1 us'").startswith(
         "topology.core_latency: unknown key; known here: intra_node, intra_node_pair_bandwidth, kind, link, "
         "link_per, nics"
     )
 
 
-def test_bare_numbers_are_refused_in_files_only():
-    assert only(GOOD.replace('"50 us"', "50e-6")) == (
+def test_bare_numbers_are_rejected_only_in_files():
+    assert single_parse_error(VALID_TOML.replace('"50 us"', "50e-6")) == (
         "topology.link.latency: 5e-05 is a bare number: which unit? "
         'Write a time as text with a unit, like "50 us"; case matters.'
     )
-    assert "topology.bandwidth[0][1]: 3 is a bare number" in only(MATRIX.replace('"1 Gbit/s"', "3"))
-    data = parse_cluster(GOOD).model_dump()
-    assert Cluster.model_validate(data) == parse_cluster(GOOD)
+    assert "topology.bandwidth[0][1]: 3 is a bare number" in single_parse_error(MATRIX.replace('"1 Gbit/s"', "3"))
+    data = parse_cluster(VALID_TOML).model_dump()
+    assert Cluster.model_validate(data) == parse_cluster(VALID_TOML)
 
 
 def test_all_problems_are_listed():
-    text = GOOD.replace('"25 Gbit/s"', '"25 Gbps"').replace("count = 2", "count = 0").replace('name = "pair"', "")
-    problems = refused(text)
+    text = VALID_TOML.replace('"25 Gbit/s"', '"25 Gbps"').replace("count = 2", "count = 0").replace('name = "pair"', "")
+    problems = parse_errors(text)
     assert [problem.split(":")[0] for problem in problems] == ["name", "nodes[0].count", "topology.link.bandwidth"]
     assert problems[0] == "name: missing; this key must be given"
     assert problems[1].endswith(
@@ -185,8 +185,8 @@ def test_all_problems_are_listed():
         ('"50 us"', '"50 us", transport = { name = "TCP" }', "topology.link.transport.source: missing"),
     ],
 )
-def test_what_is_wrong_with_a_value(old, new, problem):
-    assert only(GOOD.replace(old, new, 1)).startswith(problem)
+def test_invalid_value_is_reported(old, new, problem):
+    assert single_parse_error(VALID_TOML.replace(old, new, 1)).startswith(problem)
 
 
 @pytest.mark.parametrize(
@@ -211,19 +211,22 @@ def test_what_is_wrong_with_a_value(old, new, problem):
         ),
     ],
 )
-def test_what_is_wrong_with_a_matrix(old, new, problem):
-    assert only(MATRIX.replace(old, new, 1)).startswith(problem)
+def test_invalid_matrix_is_reported(old, new, problem):
+    assert single_parse_error(MATRIX.replace(old, new, 1)).startswith(problem)
 
 
-def test_empty_and_misplaced_groups():
-    assert only("nodes = []\n" + GOOD.replace(GOOD[GOOD.index("[[nodes") : GOOD.index("[topology")], "")) == (
-        "nodes: is empty; give at least one"
+def test_empty_or_misplaced_node_groups_are_reported():
+    assert single_parse_error(
+        "nodes = []\n" + VALID_TOML.replace(VALID_TOML[VALID_TOML.index("[[nodes") : VALID_TOML.index("[topology")], "")
+    ) == ("nodes: is empty; give at least one")
+    group = VALID_TOML[VALID_TOML.index("[[nodes") : VALID_TOML.index("[topology")]
+    twice = VALID_TOML.replace(group, group + group.replace("count", 'name = "node-1"\ncount'))
+    assert single_parse_error(twice).startswith("nodes[1].name: 'node-1' reads like a node of another group")
+    any_first = VALID_TOML.replace(group, group.replace("2", '"any"', 1) + group.replace("count", 'name = "b"\ncount'))
+    assert (
+        single_parse_error(any_first)
+        == 'nodes[0].count: only the last group may have "any" number of nodes; put it last'
     )
-    group = GOOD[GOOD.index("[[nodes") : GOOD.index("[topology")]
-    twice = GOOD.replace(group, group + group.replace("count", 'name = "node-1"\ncount'))
-    assert only(twice).startswith("nodes[1].name: 'node-1' reads like a node of another group")
-    any_first = GOOD.replace(group, group.replace("2", '"any"', 1) + group.replace("count", 'name = "b"\ncount'))
-    assert only(any_first) == 'nodes[0].count: only the last group may have "any" number of nodes; put it last'
 
 
 @pytest.mark.parametrize(
@@ -250,16 +253,20 @@ def test_empty_and_misplaced_groups():
         ("links]]\nnode = 0\ndirection = 'up'", "overrides.links[0]: changes nothing; give at least one of bandwidth"),
     ],
 )
-def test_what_is_wrong_with_an_override(text, problem):
-    assert only(f"{GOOD}[[overrides.{text}").startswith(problem)
+def test_invalid_override_is_reported(text, problem):
+    assert single_parse_error(f"{VALID_TOML}[[overrides.{text}").startswith(problem)
 
 
-def test_what_is_wrong_with_a_pair():
-    assert only(MATRIX + "[[overrides.pairs]]\npair = [0, 'node-0']").startswith(
+def test_invalid_pair_override_is_reported():
+    assert single_parse_error(MATRIX + "[[overrides.pairs]]\npair = [0, 'node-0']").startswith(
         "overrides.pairs[0].pair: [0, 'node-0'] must be two different single nodes"
     )
-    assert "must be two different single nodes" in only(MATRIX + "[[overrides.pairs]]\npair = [0, 'node']")
-    assert only(MATRIX + "[[overrides.links]]\nnode = 0").startswith("overrides.links: a matrix has no link per node")
+    assert "must be two different single nodes" in single_parse_error(
+        MATRIX + "[[overrides.pairs]]\npair = [0, 'node']"
+    )
+    assert single_parse_error(MATRIX + "[[overrides.links]]\nnode = 0").startswith(
+        "overrides.links: a matrix has no link per node"
+    )
 
 
 POSITIVE = st.floats(min_value=1, max_value=1e9)  # within the range of every quantity
@@ -267,7 +274,7 @@ TIMES = st.just(0.0) | st.floats(min_value=1e-15, max_value=1e11)
 TRANSPORTS = st.fixed_dictionaries(
     {"name": st.just("TCP"), "efficiency": st.floats(0.01, 1), "message_overhead": TIMES, "source": st.just("chosen")}
 )
-WIRES = st.one_of(
+LINKS = st.one_of(
     st.fixed_dictionaries({"bandwidth": POSITIVE, "latency": TIMES}),
     st.fixed_dictionaries({"bandwidth": POSITIVE, "latency": TIMES, "mtu": st.integers(53, 9000)}),
     st.fixed_dictionaries({"bandwidth": POSITIVE, "latency": TIMES, "transport": TRANSPORTS}),
@@ -287,7 +294,7 @@ NODE = st.sampled_from(["all", "node", "node-1", 0])
 NODE_OVERRIDES = st.fixed_dictionaries(
     {"node": NODE, "speed": POSITIVE, "straggler": st.none() | st.just({"probability": 0.1, "factor": 3})}
 )
-WIRE_OVERRIDES = st.fixed_dictionaries({"node": NODE, "bandwidth": POSITIVE, "direction": st.just("up")})
+LINK_OVERRIDES = st.fixed_dictionaries({"node": NODE, "bandwidth": POSITIVE, "direction": st.just("up")})
 
 
 @st.composite
@@ -295,11 +302,11 @@ def clusters(draw):
     count, per_node = draw(st.sampled_from([2, 3, "any"])), draw(st.sampled_from([1, 8]))
     kinds = [{"kind": "star"}, {"kind": "two_level", "nodes_per_switch": 2, "oversubscription": 1.5}]
     several = {"nics": draw(st.sampled_from([None, 1])), "intra_node_pair_bandwidth": draw(st.none() | POSITIVE)}
-    topology = draw(st.sampled_from(kinds)) | {"link": draw(WIRES), "intra_node": draw(WIRES)} | several
-    wires = draw(st.lists(WIRE_OVERRIDES, max_size=2))
+    topology = draw(st.sampled_from(kinds)) | {"link": draw(LINKS), "intra_node": draw(LINKS)} | several
+    wires = draw(st.lists(LINK_OVERRIDES, max_size=2))
     if count != "any" and draw(st.booleans()):
         rows = [[None if i == j else draw(POSITIVE) for j in range(count)] for i in range(count)]
-        topology, wires = {"kind": "matrix", "bandwidth": rows, "latency": rows, "intra_node": draw(WIRES)}, []
+        topology, wires = {"kind": "matrix", "bandwidth": rows, "latency": rows, "intra_node": draw(LINKS)}, []
     nodes = [{"name": "node", "count": count, "device": draw(DEVICES), "devices_per_node": per_node}]
     nodes[0] |= {"power": draw(st.none() | POSITIVE), "price": draw(st.none() | POSITIVE)}
     overrides = {"nodes": draw(st.lists(NODE_OVERRIDES, max_size=2)), "links": wires}

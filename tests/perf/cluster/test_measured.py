@@ -1,4 +1,4 @@
-"""Origins: which texts and places a cluster file may have, and what stands in for what."""
+"""Tests of the provenance and measurement sections of cluster files."""
 
 import pytest
 
@@ -6,27 +6,27 @@ from geartrain.common.errors import ClusterError
 from geartrain.perf.cluster import Cluster, bus_factor, dump_cluster, load_cluster, origin_of, parse_cluster
 from geartrain.perf.cluster.measured import CollectiveTime, Measurements
 
-GOOD = dump_cluster(load_cluster("ethernet-10g"))
+VALID_TOML = dump_cluster(load_cluster("ethernet-10g"))
 
 
 def with_origins(*lines):
-    return GOOD + "\n[origins]\n" + "\n".join(lines) + "\n"
+    return VALID_TOML + "\n[origins]\n" + "\n".join(lines) + "\n"
 
 
 @pytest.mark.parametrize("text", ["measured", "measured: today, 20 repeats", "given by a data sheet", "default: 50 us"])
-def test_an_origin_says_how_it_is_known(text):
+def test_origin_with_valid_prefix_round_trips(text):
     cluster = parse_cluster(with_origins(f'"topology.link.bandwidth" = "{text}"'))
     assert cluster.origins == {"topology.link.bandwidth": text}
     assert parse_cluster(dump_cluster(cluster)) == cluster
 
 
 @pytest.mark.parametrize("text", ["", "chosen", "measuredly", "Measured: x", "from a data sheet, measured"])
-def test_other_texts_are_no_origins(text):
+def test_origin_without_valid_prefix_raises(text):
     with pytest.raises(ClusterError, match=r"is not an origin: it must begin with measured, given or default"):
         parse_cluster(with_origins(f'"topology.link.bandwidth" = "{text}"'))
 
 
-def test_a_misspelt_word_is_told():
+def test_misspelled_origin_prefix_gets_suggestion():
     with pytest.raises(ClusterError, match="did you mean 'measured'"):
         parse_cluster(with_origins('"topology.link.bandwidth" = "mesured: x"'))
 
@@ -39,19 +39,19 @@ def test_a_misspelt_word_is_told():
         ("node[0].count", r"'nodes\[0\].count'"),
     ],
 )
-def test_a_place_must_be_there(key, near):
+def test_origin_of_unknown_key_raises(key, near):
     with pytest.raises(ClusterError, match=rf"is not a key of this file; did you mean {near}\?"):
         parse_cluster(with_origins(f'"{key}" = "given"'))
 
 
-def test_other_problems_come_first():
+def test_other_errors_take_precedence_over_origin_errors():
     broken = with_origins('"overrides.links[0]" = "given"') + '\n[[overrides.links]]\nnode = "node-0"\n'
     with pytest.raises(ClusterError, match="changes nothing") as error:
         parse_cluster(broken)
     assert "origins" not in str(error.value)
 
 
-def test_a_table_speaks_for_what_stands_in_it():
+def test_key_inherits_origin_of_its_table():
     origins = {"topology": "given", "topology.bandwidth": "measured", "topology.bandwidth[0][1]": "default"}
     assert origin_of("topology.bandwidth[0][1]", origins) == "default"
     assert origin_of("topology.bandwidth[1][0]", origins) == "measured"
@@ -71,25 +71,25 @@ def test_a_table_speaks_for_what_stands_in_it():
         ("all_to_all", 4, 0.75),
     ],
 )
-def test_factors_of_bus_bandwidth(kind, ranks, factor):
+def test_bus_bandwidth_uses_bus_factor(kind, ranks, factor):
     assert bus_factor(kind, ranks) == factor
     took = CollectiveTime(kind=kind, size=1000, time=2.0, min_time=1.0)
     assert took.algorithm_bandwidth() == 500
     assert took.bus_bandwidth(ranks) == 500 * factor
 
 
-def test_what_was_measured_is_kept_and_found():
+def test_measurements_round_trip_and_can_be_queried():
     took = CollectiveTime(kind="all_reduce", size=1024, time=1e-3, min_time=5e-4)
     measured = Measurements(ranks=2, backend="gloo", tiny_all_reduce=1e-4, reduction_bandwidth=1e9, collectives=(took,))
-    cluster = Cluster.model_validate({**parse_cluster(GOOD).model_dump(), "measured": measured.model_dump()})
+    cluster = Cluster.model_validate({**parse_cluster(VALID_TOML).model_dump(), "measured": measured.model_dump()})
     again = parse_cluster(dump_cluster(cluster))
     assert again == cluster and hash(again) == hash(cluster)
     assert again.measured.time_of("all_reduce", 1024) == 1e-3
     assert again.measured.time_of("all_reduce", 2048) is None
 
 
-def test_unknown_keys_of_measurements_are_refused():
-    text = GOOD + '\n[measured]\nranks = 2\nbackend = "gloo"\nreductionbandwidth = "1 GB/s"\n'
+def test_unknown_measurement_key_raises():
+    text = VALID_TOML + '\n[measured]\nranks = 2\nbackend = "gloo"\nreductionbandwidth = "1 GB/s"\n'
     with pytest.raises(
         ClusterError, match=r"measured\.reductionbandwidth: unknown key \(did you mean 'reduction_bandwidth'\?\)"
     ):

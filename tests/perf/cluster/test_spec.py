@@ -1,35 +1,35 @@
-"""Cluster values made in Python: text or SI numbers, goodput, nodes by name."""
+"""Tests of cluster descriptions built in Python: units, goodput and node lookup."""
 
 import pytest
 from pydantic import ValidationError
 
-from geartrain.common.errors import ClusterError, UnknownName
-from geartrain.perf.cluster import Cluster, Device, NodeGroup, Star, Wire, load_cluster
+from geartrain.common.errors import ClusterError, UnknownNameError
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star, load_cluster
 
 DEVICE = Device(name="d", flops={"fp32": 1e12}, memory=2**30, memory_bandwidth=1e11, source="chosen")
 
 
 def cluster_of(*groups):
-    return Cluster(name="c", source="chosen", nodes=groups, topology=Star(link=Wire(bandwidth=1e9, latency=0.0)))
+    return Cluster(name="c", source="chosen", nodes=groups, topology=Star(link=LinkSpec(bandwidth=1e9, latency=0.0)))
 
 
-def test_text_and_numbers_are_the_same():
-    assert Wire(bandwidth="25 Gbit/s", latency="50 us") == Wire(bandwidth=3.125e9, latency=50e-6)
+def test_unit_strings_equal_si_numbers():
+    assert LinkSpec(bandwidth="25 Gbit/s", latency="50 us") == LinkSpec(bandwidth=3.125e9, latency=50e-6)
 
 
 def test_goodput_counts_headers():
-    textbook = Wire(bandwidth="1 Gbit/s", latency="50 us")
+    textbook = LinkSpec(bandwidth="1 Gbit/s", latency="50 us")
     assert (textbook.efficiency, textbook.goodput) == (1, 125e6)
-    ethernet = Wire(bandwidth="1 Gbit/s", latency="50 us", mtu="1500 B")
+    ethernet = LinkSpec(bandwidth="1 Gbit/s", latency="50 us", mtu="1500 B")
     assert ethernet.goodput == pytest.approx(125e6 * 1448 / 1538, rel=1e-15)
-    jumbo = Wire(bandwidth="1 Gbit/s", latency="50 us", mtu="9000 B", header="40 B")
+    jumbo = LinkSpec(bandwidth="1 Gbit/s", latency="50 us", mtu="9000 B", header="40 B")
     assert jumbo.goodput == pytest.approx(125e6 * 8960 / 9038, rel=1e-15)
 
 
 @pytest.mark.parametrize("rate", [0, -1.0, float("nan"), float("inf"), True, None, []])
-def test_impossible_rates(rate):
+def test_invalid_bandwidth_raises(rate):
     with pytest.raises(ValidationError, match="bandwidth"):
-        Wire(bandwidth=rate, latency=0.0)
+        LinkSpec(bandwidth=rate, latency=0.0)
 
 
 def test_values_are_frozen():
@@ -37,9 +37,9 @@ def test_values_are_frozen():
         DEVICE.memory = 1
 
 
-def test_flops_of():
+def test_flops_of_returns_rate_or_raises():
     assert DEVICE.flops_of("fp32") == 1e12
-    with pytest.raises(UnknownName, match=r"no compute rate of d is called 'fp16'; did you mean 'fp32'"):
+    with pytest.raises(UnknownNameError, match=r"no compute rate of d is called 'fp16'; did you mean 'fp32'"):
         DEVICE.flops_of("fp16")
 
 
@@ -53,11 +53,11 @@ def test_nodes_are_numbered_over_all_groups():
     with pytest.raises(ClusterError, match=r"cluster 'c' has no node 5; it has 5, numbered from 0"):
         cluster.node(5)
     for ref in ("small-3", "small-01", 5, "tall"):
-        with pytest.raises(UnknownName, match="no node of cluster 'c' is called"):
+        with pytest.raises(UnknownNameError, match="no node of cluster 'c' is called"):
             cluster.find(ref)
 
 
-def test_any_number_of_nodes():
+def test_unbounded_group_resolves_any_node():
     cluster = load_cluster("ethernet-25g")
     assert cluster.num_nodes is None
     assert cluster.node_name(10**6) == "node-1000000"

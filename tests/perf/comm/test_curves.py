@@ -1,4 +1,4 @@
-"""Curves of collectives: the three pieces, and what a cluster that has one makes of it."""
+"""Tests of the fitting of collective curves and their use by clusters."""
 
 import math
 
@@ -10,9 +10,9 @@ from geartrain.analysis.calibration import calibrate
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Placement, load_cluster
-from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveTime, Measurements, Sharing
+from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveTime, HostContention, Measurements
 from geartrain.perf.comm.curves import fit_curve
-from geartrain.perf.comm.on_topology import native_collective
+from geartrain.perf.comm.transfer_times import native_collective_cost
 
 SIZES = [1 << power for power in range(6, 27)]
 CURVE = CollectiveCurve(
@@ -30,8 +30,8 @@ def times(seconds, kind="all_reduce"):
     return [CollectiveTime(kind=kind, size=size, time=seconds(size), min_time=seconds(size)) for size in SIZES]
 
 
-def test_three_pieces_by_hand():
-    """Of two ranks the busiest link carries the size once. In the middle of the sigmoid it is at half of its height."""
+def test_curve_segments_match_hand_calculation():
+    """With two ranks the bus factor is 1. At its midpoint the sigmoid has half its height."""
     assert CURVE.seconds(1) == CURVE.seconds(4096) == 1e-4
     assert CURVE.seconds(1 << 14) == pytest.approx((1 << 14) / 10**8)
     assert CURVE.seconds(1 << 20) == pytest.approx((1 << 20) / 1e9 + 1e-4)
@@ -39,7 +39,7 @@ def test_three_pieces_by_hand():
 
 
 @pytest.mark.parametrize("sigmoid", [(2.0, 14.0, 0.5, 7.0), (9.0, 12.0, 3.0, 2.0), (0.0, 0.0, 1.0, 30.0)])
-def test_more_bytes_never_take_less_time_at_the_seams(sigmoid):
+def test_curve_is_monotonic_at_segment_boundaries(sigmoid):
     curve = CURVE.model_copy(update={"sigmoid": sigmoid})
     for seam in (4096, 1 << 20):
         assert curve.seconds(seam - 1) <= curve.seconds(seam) <= curve.seconds(seam + 1)
@@ -49,8 +49,8 @@ def test_more_bytes_never_take_less_time_at_the_seams(sigmoid):
 @pytest.mark.parametrize(
     ("kind", "ranks", "factor"), [("all_reduce", 4, 1.5), ("all_gather", 4, 0.75), ("reduce", 3, 1)]
 )
-def test_a_line_is_found_again(kind, ranks, factor):
-    """alpha + f s / rate: the tenth by which the flat piece may move is the worst; large sizes are exact."""
+def test_fit_recovers_linear_model(kind, ranks, factor):
+    """For alpha + f s / bandwidth, the 10 % flat tolerance is the worst error; large sizes are exact."""
     curve = fit_curve(kind, ranks, times(lambda size: 8e-5 + factor * size / 2e9, kind))
     errors = [abs(curve.seconds(size) / (8e-5 + factor * size / 2e9) - 1) for size in SIZES]
     assert max(errors) <= 0.12 and errors[-1] < 1e-9
@@ -59,8 +59,8 @@ def test_a_line_is_found_again(kind, ranks, factor):
     assert seconds == sorted(seconds)
 
 
-def test_a_step_in_the_middle_is_followed():
-    """Another protocol from 64 KiB on costs as much again: no line has that."""
+def test_fit_follows_protocol_switch():
+    """A protocol switch above 64 KiB doubles the overhead, which no linear model captures."""
 
     def seconds(size):
         return 1e-4 + size / 1e9 + (1e-4 if size > 1 << 16 else 0.0)
@@ -70,7 +70,7 @@ def test_a_step_in_the_middle_is_followed():
     assert max(errors) <= 0.2 and sum(errors) / len(errors) <= 0.06
 
 
-def test_too_few_sizes():
+def test_fit_with_too_few_sizes_raises():
     with pytest.raises(ConfigurationError, match=r"all_reduce among 2 rank\(s\).* 3 size\(s\); measure at least 4"):
         fit_curve("all_reduce", 2, times(lambda size: 1e-4)[:3])
 
@@ -80,25 +80,25 @@ def with_measured(**more):
     return load_cluster("ethernet-10g").model_copy(update={"measured": measured})
 
 
-def test_a_collective_takes_what_its_curve_says():
+def test_measured_curve_sets_collective_time():
     place = Placement(with_measured(curves=(CURVE,)), 2)
     for nbytes in (4, 1 << 14):
-        assert native_collective(place, "all_reduce", nbytes)[0] == pytest.approx(CURVE.seconds(nbytes))
+        assert native_collective_cost(place, "all_reduce", nbytes)[0] == pytest.approx(CURVE.seconds(nbytes))
     plain = Placement(load_cluster("ethernet-10g"), 2)
-    assert native_collective(place, "all_gather", 4096) == native_collective(plain, "all_gather", 4096)
+    assert native_collective_cost(place, "all_gather", 4096) == native_collective_cost(plain, "all_gather", 4096)
     three = Placement(with_measured(curves=(CURVE,)), 3)
-    assert native_collective(three, "all_reduce", 4)[0] != CURVE.seconds(4)
-    assert math.isclose(native_collective(three, "all_reduce", 4, ranks=(0, 2))[0], CURVE.seconds(4))
+    assert native_collective_cost(three, "all_reduce", 4)[0] != CURVE.seconds(4)
+    assert math.isclose(native_collective_cost(three, "all_reduce", 4, ranks=(0, 2))[0], CURVE.seconds(4))
 
 
 def test_ranks_that_share_a_host_are_slower():
-    cluster = with_measured(contention=(Sharing(ranks=4, slowdown=2.5, overlap_slowdown=0.3),))
+    cluster = with_measured(contention=(HostContention(ranks=4, slowdown=2.5, overlap_slowdown=0.3),))
     assert [Placement(cluster, ranks).speed(0) for ranks in (2, 4)] == [1.0, 0.4]
-    assert [Placement(cluster, ranks).steals for ranks in (2, 4)] == [0.0, 0.3]
+    assert [Placement(cluster, ranks).overlap_slowdown for ranks in (2, 4)] == [0.0, 0.3]
 
 
-def test_the_simulator_takes_what_the_closed_form_takes():
-    """A small, a middle and a large all-reduce of 2 ranks, each from when both are there."""
+def test_simulator_matches_analytical_model_with_curve():
+    """Time a small, a medium and a large all-reduce from the arrival of both ranks."""
     sizes = (4, 1 << 14, 1 << 22)
 
     def program(ctx):
@@ -112,13 +112,13 @@ def test_the_simulator_takes_what_the_closed_form_takes():
     cluster = with_measured(curves=(CURVE,))
     found = SimulatedEngine().run(program, cluster, workers=2, meta=True).results[0]
     place = Placement(cluster, 2)
-    assert found == pytest.approx([native_collective(place, "all_reduce", size, 4)[0] for size in sizes])
+    assert found == pytest.approx([native_collective_cost(place, "all_reduce", size, 4)[0] for size in sizes])
     assert found == pytest.approx([CURVE.seconds(size) for size in sizes])
 
 
-def test_bare_collectives_are_predicted_by_links():
-    """A curve says what an all-reduce adds to computing, and is not held against what one takes after a barrier."""
+def test_calibration_predictions_ignore_curves():
+    """A curve models the time an all-reduce adds to compute, not its time after a barrier."""
     times = (CollectiveTime(kind="all_reduce", size=1 << 14, time=1.0, min_time=1.0),)
-    (plain,) = calibrate.predict(with_measured(collectives=times))
-    (curved,) = calibrate.predict(with_measured(collectives=times, curves=(CURVE,)))
+    (plain,) = calibrate.simulate_collectives(with_measured(collectives=times))
+    (curved,) = calibrate.simulate_collectives(with_measured(collectives=times, curves=(CURVE,)))
     assert curved == plain and plain.simulated != CURVE.seconds(1 << 14)

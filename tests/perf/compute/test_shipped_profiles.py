@@ -1,29 +1,29 @@
-"""Profiles that are shipped: as they are made, with an origin for every constant, and in a sensible order."""
+"""Tests that the built-in profiles are up to date, cite their sources and are plausible."""
 
 import json
 
 import pytest
 
 from benchmarks.profiles import DEVICES, HOST, make
-from geartrain.analysis.studies.dlrm import CHIPS, MODELS, step
+from geartrain.analysis.studies.dlrm import GPUS, MODELS, simulate_step
 from geartrain.perf.cluster import origin_of
 from geartrain.perf.cluster.measured import ORIGINS
-from geartrain.perf.compute.compute import Work, parse_compute
-from geartrain.perf.compute.profile import Profiled, list_profiles, load_profile
-from geartrain.perf.workload.spec import Lookup
+from geartrain.perf.compute.compute import OpCost, parse_compute
+from geartrain.perf.compute.profile import ProfiledCompute, list_profiles, load_profile
+from geartrain.perf.workload.spec import EmbeddingLookup
 
 
-def test_files_are_what_is_made():
-    """After a change of constants: python benchmarks/profiles.py."""
+def test_profile_files_match_generator():
+    """After changing constants, regenerate them with `python benchmarks/profiles.py`."""
     assert list_profiles() == sorted([*DEVICES, "b200"])
     for name in DEVICES:
         assert load_profile(name) == make(name), name
 
 
 @pytest.mark.parametrize("name", list_profiles())
-def test_every_constant_says_where_it_comes_from(name):
+def test_every_constant_has_an_origin(name):
     profile = load_profile(name)
-    data = json.loads(profile.text())
+    data = json.loads(profile.to_json())
     parts = {"device", "curves", "fits", "overheads", "cache", "cache_rate"}
     places = [f"{part}.{key}" for part in parts if isinstance(data[part], dict) for key in data[part]]
     places += [part for part in parts if isinstance(data[part], (int, float))]
@@ -31,28 +31,28 @@ def test_every_constant_says_where_it_comes_from(name):
     assert all(text.startswith(tuple(f"{word}: " for word in ORIGINS)) for text in profile.origins.values())
 
 
-def test_the_host_is_the_one_that_was_fitted():
-    seconds, alone = step(MODELS["default"], CHIPS["v100"], 512, HOST)
+def test_host_overheads_reproduce_fit_target():
+    seconds, alone = simulate_step(MODELS["default"], GPUS["v100"], 512, HOST)
     assert alone / seconds - 1 == pytest.approx(-0.412, rel=0.01)
 
 
-def test_products_move_their_matrices_and_reach_the_share_of_the_peak():
+def test_matmul_fit_reaches_memory_and_compute_limits():
     profile = load_profile("v100")
     fit, memory_rate = profile.fits["product/fp32"], profile.device.memory_bandwidth
     assert fit.seconds(1, 8192, 8192) == pytest.approx(4 * 8192**2 / memory_rate, rel=0.1)
     assert fit.seconds(8192, 8192, 8192) == pytest.approx(2 * 8192**3 / fit.rate, rel=0.02)
 
 
-def test_skewed_look_ups_are_faster_where_the_cache_is_known():
+def test_skewed_lookups_are_faster_with_cache_model():
     def seconds(name, skew):
         model = parse_compute(f"profile:{name}")
-        lookup = Lookup(rows=1_000_000, width=64, per_sample=400_000.0, skew=skew)
+        lookup = EmbeddingLookup(rows=1_000_000, width=64, per_sample=400_000.0, skew=skew)
         key = ("aten.embedding.default", ((1_000_000, 64), (400_000,), (400_000, 64)), ("float32", "int64", "float32"))
-        work = Work("aten.embedding.default", 0.0, 2.08e8, key=key, lookup=lookup)
+        work = OpCost("aten.embedding.default", 0.0, 2.08e8, key=key, lookup=lookup)
         (launch,) = model.launches(work, model.profile.device)
         return launch.device
 
     for name in DEVICES:
-        known = Profiled(load_profile(name)).caches
+        known = ProfiledCompute(load_profile(name)).models_lookup_cache
         assert known == (name != "p100")
         assert (seconds(name, 1.2) < 0.9 * seconds(name, 0.0)) == known

@@ -5,21 +5,21 @@ import os
 import pytest
 
 from geartrain.common.errors import TaskError
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.chrome import chrome_trace
-from geartrain.perf.trace.files import RunFolder, plain, write_trace
-from geartrain.perf.trace.log import Blocked, Span
-from geartrain.perf.trace.split import split
-from tests.perf.trace.logs import late_rank, op, rank, record
+from geartrain.perf.trace.files import RunFolder, to_jsonable, write_trace
+from geartrain.perf.trace.log import BlockedInterval, Span
+from tests.perf.trace.logs import op, rank, record, straggler_run
 
 
-def written(folder, run, **values):
+def write_and_load(folder, run, **values):
     values = {"config": {"seed": 3}, "summary": {"step_time": 10.0}, **values}
-    RunFolder(folder).write(run, split(run), **values)
+    RunFolder(folder).write(run, break_down_run(run), **values)
     return json.loads((folder / "run.json").read_text())
 
 
-def test_all_three_files_and_nothing_else(tmp_path):
-    run = written(tmp_path / "a" / "b", late_rank())
+def test_run_folder_contains_exactly_three_files(tmp_path):
+    run = write_and_load(tmp_path / "a" / "b", straggler_run())
     assert sorted(os.listdir(tmp_path / "a" / "b")) == ["run.json", "steps.jsonl", "trace.json.gz"]
     assert (run["seed"], run["config"], run["summary"]) == (3, {"seed": 3}, {"step_time": 10.0})
     assert run["waits"] == [[0, 1, 3.0]]
@@ -27,8 +27,8 @@ def test_all_three_files_and_nothing_else(tmp_path):
     assert [row["compute"] for row in run["ranks"]] == [4.0, 7.0]
 
 
-def test_a_line_per_rank_and_step(tmp_path):
-    written(tmp_path, late_rank())
+def test_steps_file_has_one_line_per_rank_and_step(tmp_path):
+    write_and_load(tmp_path, straggler_run())
     rows = [json.loads(line) for line in (tmp_path / "steps.jsonl").read_text().splitlines()]
     assert rows[0] == {
         "rank": 0,
@@ -48,21 +48,21 @@ def test_a_line_per_rank_and_step(tmp_path):
     assert len(rows) == 2
 
 
-def test_counts_of_each_rank_that_has_some(tmp_path):
-    run = late_rank()
+def test_counters_are_written_only_for_ranks_that_have_them(tmp_path):
+    run = straggler_run()
     run.logs[1].counts.update(exchanges=3.0, consensus_distance=0.25)
-    assert written(tmp_path, run)["counts"] == {"1": {"exchanges": 3.0, "consensus_distance": 0.25}}
+    assert write_and_load(tmp_path, run)["counts"] == {"1": {"exchanges": 3.0, "consensus_distance": 0.25}}
 
 
-def test_what_is_not_finite_is_null(tmp_path):
-    run = late_rank()
+def test_non_finite_values_are_written_as_null(tmp_path):
+    run = straggler_run()
     run.logs[0].steps[0].values["loss"] = float("nan")
-    assert written(tmp_path, run, summary={"final_loss": float("inf")})["summary"] == {"final_loss": None}
+    assert write_and_load(tmp_path, run, summary={"final_loss": float("inf")})["summary"] == {"final_loss": None}
     assert json.loads((tmp_path / "steps.jsonl").read_text().splitlines()[0])["loss"] is None
-    assert plain({1: (1.5, {"a"}, object)}) == {"1": [1.5, ["a"], "<class 'object'>"]}
+    assert to_jsonable({1: (1.5, {"a"}, object)}) == {"1": [1.5, ["a"], "<class 'object'>"]}
 
 
-def test_a_file_in_the_way_is_refused(tmp_path):
+def test_output_path_blocked_by_file_raises(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(TaskError, match=r"cannot write .*file.*\n  give --out a folder"):
         RunFolder(tmp_path / "file")
@@ -70,11 +70,11 @@ def test_a_file_in_the_way_is_refused(tmp_path):
         RunFolder(tmp_path / "file" / "below")
 
 
-def test_same_run_same_bytes(tmp_path):
+def test_trace_file_is_deterministic(tmp_path):
     for name in ("a.gz", "b.gz"):
-        write_trace(tmp_path / name, late_rank(), split(late_rank()))
+        write_trace(tmp_path / name, straggler_run(), break_down_run(straggler_run()))
     assert (tmp_path / "a.gz").read_bytes() == (tmp_path / "b.gz").read_bytes()
-    write_trace(tmp_path / "c.json", late_rank(), split(late_rank()))
+    write_trace(tmp_path / "c.json", straggler_run(), break_down_run(straggler_run()))
     assert json.loads((tmp_path / "c.json").read_text()) == json.loads(
         gzip.decompress((tmp_path / "a.gz").read_bytes())
     )
@@ -94,8 +94,8 @@ def slices(trace, pid):
 
 
 def test_trace_has_a_thread_per_kind_of_time():
-    run = late_rank()
-    assert slices(chrome_trace(run, split(run)), 0) == [
+    run = straggler_run()
+    assert slices(chrome_trace(run, break_down_run(run)), 0) == [
         ("steps", "step 0", 0.0, 1e7),
         ("compute", "compute", 0.0, 2e6),
         ("compute", "compute", 8e6, 2e6),
@@ -105,42 +105,46 @@ def test_trace_has_a_thread_per_kind_of_time():
     ]
 
 
-def test_trace_shows_what_an_engine_tells_of_compute():
+def test_trace_shows_recorded_compute_spans():
     run = record(
         rank(0, spans=[Span(0.0, 1.0, "mm", "", "compute"), Span(0.0, 4.0, "epoch", ""), Span(1.0, 2.0, "x", "side")])
     )
-    assert slices(chrome_trace(run, split(run)), 0) == [
+    assert slices(chrome_trace(run, break_down_run(run)), 0) == [
         ("compute", "mm", 0.0, 1e6),
         ("steps", "epoch", 0.0, 4e6),
         ("lane side", "x", 1e6, 1e6),
     ]
 
 
-def test_transfers_that_overlap_get_rows_of_their_own():
+def test_overlapping_transfers_get_separate_rows():
     ops = [op(("g", n), float(n), n + 1.5, peers=(0,)) for n in range(4)]
-    trace = chrome_trace(record(rank(0, ops=ops)), split(record(rank(0, ops=ops))))
+    trace = chrome_trace(record(rank(0, ops=ops)), break_down_run(record(rank(0, ops=ops))))
     rows = [row for row, name, *_ in slices(trace, 0) if name == "all_reduce"]
     assert sorted(rows) == ["communication", "communication", "communication 2", "communication 2"]
 
 
-def test_lane_that_stands_still_is_seen():
+def test_trace_shows_background_task_stalls():
     run = record(
-        rank(0, ops=[op(("g", 0), 0.0, 2.0, lane="side", peers=(0,))], blocked=[Blocked(0.0, 2.0, ("g", 0), "side")])
+        rank(
+            0,
+            ops=[op(("g", 0), 0.0, 2.0, lane="side", peers=(0,))],
+            blocked=[BlockedInterval(0.0, 2.0, ("g", 0), "side")],
+        )
     )
-    assert ("lane side", "stands in all_reduce", 0.0, 2e6) in slices(chrome_trace(run, split(run)), 0)
+    assert ("lane side", "stands in all_reduce", 0.0, 2e6) in slices(chrome_trace(run, break_down_run(run)), 0)
 
 
 def test_trace_keeps_the_first_steps_only():
     run = record(rank(0, steps=[(float(n), n + 1.0) for n in range(30)], end=30.0))
-    trace = chrome_trace(run, split(run))
+    trace = chrome_trace(run, break_down_run(run))
     assert (trace["otherData"]["begin"], trace["otherData"]["end"]) == (0.0, 10.0)
     assert max(e["ts"] + e["dur"] for e in trace["traceEvents"] if e["ph"] == "X") == 1e7
 
 
-def test_trace_keeps_less_when_there_is_too_much(monkeypatch):
-    monkeypatch.setattr("geartrain.perf.trace.chrome.MOST_EVENTS", 5)
+def test_trace_window_shrinks_to_event_limit(monkeypatch):
+    monkeypatch.setattr("geartrain.perf.trace.chrome.MAX_TRACE_EVENTS", 5)
     ops = [op(("g", n), n / 2, n / 2 + 0.25, peers=(0,)) for n in range(40)]
     stepped = record(rank(0, ops=ops, steps=[(float(n), n + 1.0) for n in range(20)], end=20.0))
     script = record(rank(0, ops=ops, end=20.0))
-    assert chrome_trace(stepped, split(stepped))["otherData"]["end"] == 2.0
-    assert chrome_trace(script, split(script))["otherData"]["end"] == 2.5
+    assert chrome_trace(stepped, break_down_run(stepped))["otherData"]["end"] == 2.0
+    assert chrome_trace(script, break_down_run(script))["otherData"]["end"] == 2.5

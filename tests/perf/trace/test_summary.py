@@ -2,20 +2,20 @@ import io
 
 from rich.console import Console
 
-from geartrain.perf.trace.log import Blocked
-from geartrain.perf.trace.split import split
+from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.log import BlockedInterval
 from geartrain.perf.trace.summary import summarise, summary_table
-from tests.perf.trace.logs import late_rank, rank, record
+from tests.perf.trace.logs import rank, record, straggler_run
 
 
-def printed(run, width=90):
+def render_table(run, width=90):
     console = Console(file=io.StringIO(), width=width, color_system=None)
-    console.print(summary_table(summarise(run, split(run))))
+    console.print(summary_table(summarise(run, break_down_run(run))))
     return [line.rstrip() for line in console.file.getvalue().splitlines()]
 
 
-def test_table_of_few_ranks():
-    assert printed(late_rank()) == [
+def test_table_of_few_ranks_lists_each_rank():
+    assert render_table(straggler_run()) == [
         "simulated: 10 s of virtual time on 2 rank(s)",
         "┏━━━━━━┳━━━━━━┳━━━━━━━━━┳━━━━━━━━━━━━━━━┳━━━━━━┳━━━━━━━━━━━━┳━━━━━━━━━━┓",
         "┃ rank ┃ time ┃ compute ┃ exposed comm. ┃ wait ┃ bytes sent ┃ messages ┃",
@@ -27,39 +27,39 @@ def test_table_of_few_ranks():
 
 
 def test_table_of_many_ranks_shows_extremes_and_median():
-    blocked = [[Blocked(0.0, 0.25 * n, None, "", "sleep")] for n in range(17)]
-    lines = printed(record(*(rank(n, blocked=blocked[n]) for n in range(17))))
+    blocked = [[BlockedInterval(0.0, 0.25 * n, None, "", "sleep")] for n in range(17)]
+    lines = render_table(record(*(rank(n, blocked=blocked[n]) for n in range(17))))
     assert len(lines) == 8
     assert [line.split("│")[1].strip() for line in lines[4:7]] == ["min", "median", "max"]
     assert [line.split("│")[5].strip() for line in lines[4:7]] == ["0 s", "2 s", "4 s"]
 
 
-def test_sentence_names_the_slowest_rank_and_its_reason():
-    run = late_rank()
-    assert summarise(run, split(run))["sentence"] == (
+def test_summary_names_slowest_rank_and_longest_stall():
+    run = straggler_run()
+    assert summarise(run, break_down_run(run))["sentence"] == (
         "Slowest is rank 1: 10 s, 70% of it computing; longest stall 3 s, in all_reduce "
         "with rank 0; others waited 3 s in total for it."
     )
 
 
-def test_sentence_of_a_rank_that_waits():
-    run = late_rank()
+def test_summary_names_awaited_rank():
+    run = straggler_run()
     run.logs[0].end = 20.0
-    assert summarise(run, split(run))["sentence"] == (
+    assert summarise(run, break_down_run(run))["sentence"] == (
         "Slowest is rank 0: 20 s, 70% of it computing; longest wait 3 s, in all_reduce for rank 1."
     )
 
 
-def test_sentence_of_ranks_that_end_together():
-    """Rank 0 ends 0.5 % later, and stood still; rank 1 did not."""
-    waited = rank(0, blocked=[Blocked(1.0, 3.0, None, "", "queue")])
+def test_summary_explains_tie_between_ranks():
+    """Rank 0 ends 0.5 % later but stalled, whereas rank 1 did not."""
+    waited = rank(0, blocked=[BlockedInterval(1.0, 3.0, None, "", "queue")])
     waited.end, other = 10.05, rank(1)
     run = record(waited, other)
     begin = "Slowest is rank 1 (it waited least of those that ended within 1%): 10 s, "
-    assert summarise(run, split(run))["sentence"].startswith(begin)
+    assert summarise(run, break_down_run(run))["sentence"].startswith(begin)
 
 
-def test_sentence_without_standing_still():
+def test_summary_without_stalls_says_never_waited():
     run = record(rank(0))
-    assert summarise(run, split(run))["sentence"].endswith("100% of it computing; it never waited.")
-    assert summarise(record(), split(record()))["sentence"] == "No rank has run."
+    assert summarise(run, break_down_run(run))["sentence"].endswith("100% of it computing; it never waited.")
+    assert summarise(record(), break_down_run(record()))["sentence"] == "No rank has run."

@@ -1,4 +1,4 @@
-"""A strategy and a task in a package of their own: `pip install` makes geartrain know them by name."""
+"""Example plugin: after `pip install`, geartrain finds its strategy and task by name."""
 
 from dataclasses import dataclass
 
@@ -7,8 +7,8 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain import Strategy, Task
-from geartrain.models.tasks.data import DealtBatches
-from geartrain.training.authoring import BucketExchange, Needs, Paper, Size, exchanged
+from geartrain.models.tasks.data import ShardedBatches
+from geartrain.training.authoring import BucketExchange, Paper, Requirements, Size, bucketed_hooks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,14 +16,14 @@ class HalfSum(Strategy):
     """Sums gradients as numbers of 16 bits."""
 
     name = "half_sum"
-    paper = Paper(title="An example", authors="geartrain", year=2026, where="docs/write-a-strategy.md")
+    paper = Paper(title="An example", authors="geartrain", year=2026, venue="docs/write-a-strategy.md")
     effect = "lossy"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
 
     bucket_size: Size | None = None
 
     def attach(self, ctx, loop):
-        return exchanged(ctx, loop, lambda layouts: Halves(ctx), bucket_size=self.bucket_size, overlap=False)
+        return bucketed_hooks(ctx, loop, lambda layouts: Halves(ctx), bucket_size=self.bucket_size, overlap=False)
 
 
 class Halves(BucketExchange):
@@ -59,4 +59,4 @@ class Line(Task):
 
     def batches(self, rank, num_workers, batch, seed):
         x = torch.linspace(-1, 1, 64).view(-1, 1)
-        return DealtBatches(x, 2 * x + 1, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(x, 2 * x + 1, rank=rank, num_workers=num_workers, batch=batch, seed=seed)

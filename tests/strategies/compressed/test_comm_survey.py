@@ -1,4 +1,4 @@
-"""What must hold of compression and fusion, item by item as on the card of the communication survey."""
+"""Tests of the compression and tensor fusion techniques in the communication survey."""
 
 import copy
 import itertools
@@ -9,43 +9,43 @@ import torch
 import geartrain
 from geartrain.common.errors import IncompatibleParts, StrategyError
 from geartrain.distributed.compression import bits
-from geartrain.distributed.compression.base import Flat, Payload, Streams, unpacked
+from geartrain.distributed.compression.base import BucketSpec, CodecGenerators, Payload, unpack_bytes
 from geartrain.distributed.compression.dense import Cast
 from geartrain.distributed.compression.error_feedback import ErrorFeedback
 from geartrain.distributed.compression.momentum_correction import MomentumCorrection
-from geartrain.distributed.compression.qsgd import QSGD
+from geartrain.distributed.compression.qsgd import QSGDCodec
 from geartrain.distributed.compression.random_k import RandomK
 from geartrain.distributed.compression.sign import ScaledSign, Sign
-from geartrain.distributed.compression.terngrad import SharedTernGrad, TernGrad
-from geartrain.distributed.compression.top_k import TopK
+from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
+from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.exchange.all_reduce import AllReduce
-from geartrain.distributed.exchange.fusion import last_end, merged_groups
+from geartrain.distributed.exchange.compressed_reduce import CompressedGradReducer
+from geartrain.distributed.exchange.compressed_strategy import CODECS
+from geartrain.distributed.exchange.fusion import fuse_tensors, fused_finish_time
 from geartrain.distributed.exchange.gather_sum import GatherSum
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
-from geartrain.distributed.exchange.pipeline import GradientPipeline
-from geartrain.distributed.exchange.recipe import CODECS
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
-from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.generic import Compressed
 from geartrain.strategies.compressed.powersgd import LowRankExchange, PowerSGD
-from geartrain.training.core.buckets import Layout
-from geartrain.training.trainer import Training
+from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, run, train
-from tests.conformance.tasks import Curve, DigitsAtRate, Golden
+from tests.conformance.tasks import CurveFitTask, DigitsWithLR, IntegerGradTask
 
 CPU = torch.device("cpu")
 SIZES = (700, 41, 259)
-FLAT = Flat(SIZES, torch.float32, CPU)
+FLAT = BucketSpec(SIZES, torch.float32, CPU)
 FEEDBACK = [
-    TopK(density=0.03),
+    TopKCodec(density=0.03),
     RandomK(density=0.2, unbiased=False),
     Cast(dtype=torch.float16),
     Cast(dtype=torch.bfloat16),
@@ -53,10 +53,10 @@ FEEDBACK = [
 
 
 def streams(seed=0):
-    return Streams(torch.Generator().manual_seed(seed), torch.Generator().manual_seed(99))
+    return CodecGenerators(torch.Generator().manual_seed(seed), torch.Generator().manual_seed(99))
 
 
-def numbers(seed=1, numel=FLAT.numel):
+def random_values(seed=1, numel=FLAT.numel):
     return torch.randn(numel, generator=torch.Generator().manual_seed(seed))
 
 
@@ -67,15 +67,15 @@ def decoded(codec, payload, flat=FLAT):
 
 
 def encoded(codec, x, seed=0, flat=FLAT):
-    return codec.encode(x, flat, codec.init(flat), streams(seed), codec.agree(x, flat, {}))[0]
+    return codec.encode(x, flat, codec.init_state(flat), streams(seed), codec.local_scales(x, flat, {}))[0]
 
 
-def exchange(exchange, codec, gradients, steps=1, overlap=True):
-    """(what each worker got, its codec's state) after some steps with the same gradients."""
-    flat = Flat((gradients[0].numel(),), gradients[0].dtype, CPU)
+def run_exchange(exchange, codec, gradients, steps=1, overlap=True):
+    """Exchange the same gradients for some steps. Return each worker's results and codec state."""
+    flat = BucketSpec((gradients[0].numel(),), gradients[0].dtype, CPU)
 
     def main(ctx):
-        pipeline = GradientPipeline(ctx, codec, exchange, [flat], overlap=overlap)
+        pipeline = CompressedGradReducer(ctx, codec, exchange, [flat], overlap=overlap)
         totals = []
         for _ in range(steps):
             out = gradients[ctx.rank].clone()
@@ -93,7 +93,7 @@ def exchange(exchange, codec, gradients, steps=1, overlap=True):
 
 
 def layers(seed, count=12):
-    """(ready times, bytes) of some layers."""
+    """Return random ready times and byte sizes for `count` layers."""
     draws = torch.Generator().manual_seed(seed)
     ready = torch.rand(count, generator=draws).cumsum(0).tolist()
     return ready, torch.randint(1, 100, (count,), generator=draws).tolist()
@@ -103,24 +103,24 @@ def layers(seed, count=12):
 def test_merged_groups_end_no_later_than_wfbp_and_bulk(seed):
     ready, nbytes = layers(seed)
     for alpha, beta in itertools.product((0.0, 0.05, 0.5, 3.0), (0.0, 0.002, 0.02)):
-        groups = merged_groups(ready, nbytes, alpha, beta)
+        groups = fuse_tensors(ready, nbytes, alpha, beta)
         assert [k for group in groups for k in group] == list(range(len(ready)))
         alone, together = [[k] for k in range(len(ready))], [list(range(len(ready)))]
-        ends = [last_end(each, ready, nbytes, alpha, beta) for each in (groups, alone, together)]
+        ends = [fused_finish_time(each, ready, nbytes, alpha, beta) for each in (groups, alone, together)]
         assert ends[0] <= min(ends[1:]) * (1 + 1e-12)
 
 
-def test_without_a_start_up_cost_merging_waits_for_a_busy_wire_only():
+def test_zero_latency_merges_only_while_link_is_busy():
     ready, nbytes = [0.0, 1.0, 1.2, 3.5, 9.0], [10, 10, 10, 10, 10]
-    assert merged_groups(ready, nbytes, 0.0, 0.15) == [[0], [1, 2], [3], [4]]
-    assert merged_groups(ready, nbytes, 0.0, 0.01) == [[0], [1], [2], [3], [4]]
-    assert merged_groups(ready, nbytes, 1e9, 0.15) == [[0, 1, 2, 3, 4]]
+    assert fuse_tensors(ready, nbytes, 0.0, 0.15) == [[0], [1, 2], [3], [4]]
+    assert fuse_tensors(ready, nbytes, 0.0, 0.01) == [[0], [1], [2], [3], [4]]
+    assert fuse_tensors(ready, nbytes, 1e9, 0.15) == [[0, 1, 2, 3, 4]]
 
 
 @pytest.mark.parametrize("name", ["ethernet-10g", "ethernet-1g"])
-def test_mg_wfbp_sends_the_bytes_of_the_groups_that_the_closed_form_finds(name):
+def test_mg_wfbp_groups_match_cost_model(name):
     task, steps = Digits(), 4
-    training = Training(strategy=parse("mg_wfbp"), task=task, steps=steps, batch=64, evaluate=False)
+    training = Trainer(strategy=parse("mg_wfbp"), task=task, steps=steps, batch=64, evaluate=False)
     record = SimulatedEngine(Roofline()).run(training, load_cluster(name), workers=4)
     last = record.logs[0].steps[-1]
     sizes = [op.size for op in record.logs[0].ops if last.begin <= op.posted < last.end]
@@ -134,19 +134,19 @@ def test_mg_wfbp_sends_the_bytes_of_the_groups_that_the_closed_form_finds(name):
 
 
 @pytest.mark.parametrize("codec", FEEDBACK, ids=lambda codec: codec.name)
-def test_what_is_sent_and_what_is_kept_are_the_gradient_and_what_was_kept(codec):
+def test_error_feedback_conserves_gradient_plus_residual(codec):
     feedback = ErrorFeedback(inner=codec)
-    state, draws = feedback.init(FLAT), streams()
+    state, draws = feedback.init_state(FLAT), streams()
     for step in range(3):
-        x, before = numbers(step), state["residual"].clone()
+        x, before = random_values(step), state["residual"].clone()
         payload, state = feedback.encode(x, FLAT, state, draws)
         assert torch.equal(decoded(codec, payload) + state["residual"], x + before)
         assert state["residual"].any()
 
 
 def test_top_k_takes_the_largest_and_momentum_correction_clears_them():
-    codec = MomentumCorrection(inner=TopK(density=0.01), momentum=0.5)
-    state, x = codec.init(FLAT), numbers()
+    codec = MomentumCorrection(inner=TopKCodec(density=0.01), momentum=0.5)
+    state, x = codec.init_state(FLAT), random_values()
     payload, state = codec.encode(x, FLAT, state, streams())
     places = payload.sent[1].long()
     assert len(places) == 10 and set(places.tolist()) == set(x.abs().topk(10).indices.tolist())
@@ -159,11 +159,11 @@ def test_top_k_takes_the_largest_and_momentum_correction_clears_them():
 
 @pytest.mark.parametrize("workers", [2, 3, 4, 7])
 @pytest.mark.parametrize("overlap", [True, False])
-def test_gtop_k_loses_only_what_is_cut_inside_the_tree_at_places_that_survive(workers, overlap):
-    """Whole numbers, so that sums are exact: what is missing is at the chosen places, and at no other."""
-    gradients = [(8 * numbers(seed, 200)).round() for seed in range(workers)]
-    codec = ErrorFeedback(inner=TopK(density=0.05))
-    results = exchange(GTopKTree(), codec, gradients, overlap=overlap)
+def test_gtop_k_loses_values_only_at_selected_indices(workers, overlap):
+    """Integer gradients make the sums exact."""
+    gradients = [(8 * random_values(seed, 200)).round() for seed in range(workers)]
+    codec = ErrorFeedback(inner=TopKCodec(density=0.05))
+    results = run_exchange(GTopKTree(), codec, gradients, overlap=overlap)
     total = results[0][0][0]
     assert all(torch.equal(each[0][0], total) for each in results)
     assert 0 < total.count_nonzero() <= 10
@@ -174,13 +174,13 @@ def test_gtop_k_loses_only_what_is_cut_inside_the_tree_at_places_that_survive(wo
 
 
 def test_gtop_k_of_the_same_gradients_is_their_top_k():
-    x = numbers(3, 200)
-    total = exchange(GTopKTree(), TopK(density=0.05), [x] * 4)[0][0][0]
+    x = random_values(3, 200)
+    total = run_exchange(GTopKTree(), TopKCodec(density=0.05), [x] * 4)[0][0][0]
     places = x.abs().topk(10).indices
     assert torch.equal(total, torch.zeros_like(x).index_copy(0, places, 4 * x[places]))
 
 
-# 6: all ranks alike
+# 6: all ranks agree
 
 
 @pytest.mark.parametrize(
@@ -199,16 +199,18 @@ def test_gtop_k_of_the_same_gradients_is_their_top_k():
     ],
 )
 def test_all_workers_have_the_same_weights_and_they_changed(text):
-    weights = [result["weights"] for result in train(SIMULATED, parse(text), Curve(), 3)]
-    first = Curve().model(0).parameters()
+    weights = [result["weights"] for result in train(SIMULATED, parse(text), CurveFitTask(), 3)]
+    first = CurveFitTask().model(0).parameters()
     assert all(torch.equal(a, b) for other in weights[1:] for a, b in zip(weights[0], other, strict=True))
     assert any(not torch.equal(a, b) for a, b in zip(weights[0], first, strict=True))
 
 
 @pytest.mark.parametrize("dtype", ["fp16", "bf16"])
 @pytest.mark.parametrize("exchange", ["all_reduce", "gather_sum"])
-def test_narrow_types_are_exact_on_small_whole_numbers(dtype, exchange):
-    results = [train(SIMULATED, parse(text), Golden(), 2) for text in (f"compressed:codec={dtype}", "synchronous")]
+def test_half_precision_is_exact_on_small_integers(dtype, exchange):
+    results = [
+        train(SIMULATED, parse(text), IntegerGradTask(), 2) for text in (f"compressed:codec={dtype}", "synchronous")
+    ]
     assert all(torch.equal(a, b) for a, b in zip(results[0][0]["weights"], results[1][0]["weights"], strict=True))
 
 
@@ -217,55 +219,61 @@ def test_narrow_types_are_exact_on_small_whole_numbers(dtype, exchange):
 
 @pytest.mark.parametrize(
     "codec",
-    [QSGD(levels=1, block_size=64), QSGD(levels=5, block_size=300), TernGrad(), SharedTernGrad(), RandomK(density=0.5)],
+    [
+        QSGDCodec(levels=1, block_size=64),
+        QSGDCodec(levels=5, block_size=300),
+        TernGradCodec(),
+        SharedTernGradCodec(),
+        RandomK(density=0.5),
+    ],
     ids=str,
 )
-def test_the_mean_over_draws_is_the_gradient(codec):
-    x, draws, mean, count = numbers(4), streams(5), torch.zeros(FLAT.numel), 400
+def test_stochastic_codecs_are_unbiased(codec):
+    x, draws, mean, count = random_values(4), streams(5), torch.zeros(FLAT.numel), 400
     for _ in range(count):
-        payload, _ = codec.encode(x, FLAT, {}, draws, codec.agree(x, FLAT, {}))
+        payload, _ = codec.encode(x, FLAT, {}, draws, codec.local_scales(x, FLAT, {}))
         mean += decoded(codec, payload) / count
     # A number is off by at most one step, seldom if it is small: its variance is below step * |x|. Five standard
     # deviations, and five draws for what is hardly ever drawn.
-    step = x.norm() if isinstance(codec, QSGD) else x.abs().max()
+    step = x.norm() if isinstance(codec, QSGDCodec) else x.abs().max()
     assert ((mean - x).abs() <= 5 * (step * x.abs() / count).sqrt() + 5 * step / count).all()
     assert (mean - x).mean().abs() < 0.02
 
 
 def test_qsgd_has_at_most_the_variance_of_its_bound():
-    codec, x, draws = QSGD(levels=4, block_size=100), numbers(2, 100), streams()
-    flat = Flat((100,), torch.float32, CPU)
+    codec, x, draws = QSGDCodec(levels=4, block_size=100), random_values(2, 100), streams()
+    flat = BucketSpec((100,), torch.float32, CPU)
     errors = [(decoded(codec, codec.encode(x, flat, {}, draws)[0], flat) - x).square().sum() for _ in range(200)]
     assert torch.stack(errors).mean() <= min(100 / 16, 10 / 4) * x.square().sum()
 
 
 def test_terngrad_has_three_values_per_tensor_and_zero_stays_zero():
-    x = numbers()
+    x = random_values()
     x[:5] = 0
-    for codec in (TernGrad(), SharedTernGrad()):
+    for codec in (TernGradCodec(), SharedTernGradCodec()):
         out = decoded(codec, encoded(codec, x))
         for part, whole in zip(out.split(list(SIZES)), x.split(list(SIZES)), strict=True):
             assert set(part.unique().tolist()) <= {-whole.abs().max().item(), 0.0, whole.abs().max().item()}
         assert not out[:5].any()
 
 
-def test_signs_of_one_size_are_decoded_exactly():
-    x = torch.where(numbers() < 0, -0.25, 0.25)
+def test_sign_codecs_are_exact_for_equal_magnitudes():
+    x = torch.where(random_values() < 0, -0.25, 0.25)
     assert torch.equal(decoded(ScaledSign(), encoded(ScaledSign(), x)), x)
     assert torch.equal(decoded(Sign(), encoded(Sign(), x)), 4 * x)
 
 
-def test_the_majority_wins_and_a_draw_is_zero():
+def test_sign_vote_follows_majority_and_tie_gives_zero():
     votes = [torch.tensor([1.0, -2.0, 3.0]), torch.tensor([5.0, -1.0, -1.0])]
-    assert exchange(GatherSum(), Sign(), votes)[0][0][0].tolist() == [1.0, -1.0, 0.0]
-    assert exchange(GatherSum(), Sign(), [*votes, -votes[0]])[0][0][0].tolist() == [1.0, -1.0, -1.0]
+    assert run_exchange(GatherSum(), Sign(), votes)[0][0][0].tolist() == [1.0, -1.0, 0.0]
+    assert run_exchange(GatherSum(), Sign(), [*votes, -votes[0]])[0][0][0].tolist() == [1.0, -1.0, -1.0]
 
 
 # 8: PowerSGD
 
 
-def low_rank(strategy, gradients, steps=1):
-    """What each worker got for its matrix, and its residual, after some steps."""
+def run_powersgd(strategy, gradients, steps=1):
+    """Run PowerSGD for some steps. Return each worker's reduced matrix and residual."""
 
     def main(ctx):
         layout = bucket_of(gradients[0])
@@ -280,13 +288,13 @@ def low_rank(strategy, gradients, steps=1):
 
 
 def bucket_of(matrix):
-    return Layout((torch.nn.Parameter(torch.empty_like(matrix)),), (0, matrix.numel()))
+    return BucketLayout((torch.nn.Parameter(torch.empty_like(matrix)),), (0, matrix.numel()))
 
 
 @pytest.mark.parametrize("rank", [5, 9])
 def test_powersgd_of_full_rank_is_exact(rank):
-    gradients = [numbers(seed, 60).view(5, 12) for seed in range(3)]
-    results = low_rank(PowerSGD(rank=rank, min_ratio=0.0), gradients)
+    gradients = [random_values(seed, 60).view(5, 12) for seed in range(3)]
+    results = run_powersgd(PowerSGD(rank=rank, min_ratio=0.0), gradients)
     for out, _ in results:
         # QR and two products in single precision, of numbers around one.
         torch.testing.assert_close(out, sum(gradients), rtol=1e-5, atol=1e-5)
@@ -297,8 +305,8 @@ def test_powersgd_of_full_rank_is_exact(rank):
 @pytest.mark.parametrize("warm_start", [True, False])
 @pytest.mark.parametrize("workers", [2, 3])
 def test_powersgd_of_full_rank_trains_as_synchronous(workers, warm_start):
-    """Matrices of 7 x 3 and 2 x 7. A test and no declared limit, as QR rounds whole numbers, too."""
-    full, task = PowerSGD(rank=7, min_ratio=0.0, warm_start=warm_start), Curve(linear=True)
+    """The matrices are 7 x 3 and 2 x 7. This is no declared equivalence, as QR rounds even integers."""
+    full, task = PowerSGD(rank=7, min_ratio=0.0, warm_start=warm_start), CurveFitTask(linear=True)
     dense = train(SIMULATED, parse("synchronous"), task, workers, steps=10)
     for mine, other in zip(train(SIMULATED, full, task, workers, steps=10), dense, strict=True):
         torch.testing.assert_close(mine["weights"], other["weights"], rtol=1e-4, atol=1e-5)
@@ -306,17 +314,17 @@ def test_powersgd_of_full_rank_trains_as_synchronous(workers, warm_start):
 
 @pytest.mark.parametrize("rank", [1, 2])
 def test_powersgd_recovers_a_gradient_of_rank_one_in_one_step(rank):
-    gradients = [torch.outer(numbers(1, 8), numbers(2, 30)) * scale for scale in (0.5, 2.0)]
-    out, _ = low_rank(PowerSGD(rank=rank, min_ratio=0.0), gradients)[0]
+    gradients = [torch.outer(random_values(1, 8), random_values(2, 30)) * scale for scale in (0.5, 2.0)]
+    out, _ = run_powersgd(PowerSGD(rank=rank, min_ratio=0.0), gradients)[0]
     torch.testing.assert_close(out, sum(gradients), rtol=1e-4, atol=1e-4)
 
 
-def test_powersgd_forgets_nothing_and_comes_closer_with_a_warm_start():
-    gradients = [numbers(seed, 600).view(20, 30) for seed in range(2)]
-    results = low_rank(PowerSGD(rank=1), gradients)
+def test_powersgd_conserves_gradient_and_improves_with_warm_start():
+    gradients = [random_values(seed, 600).view(20, 30) for seed in range(2)]
+    results = run_powersgd(PowerSGD(rank=1), gradients)
     kept = sum(residual for _, residual in results).view(20, 30)
     torch.testing.assert_close(results[0][0] + kept, sum(gradients), rtol=1e-4, atol=1e-4)
-    once, often = (low_rank(PowerSGD(rank=1, error_feedback=False), gradients, steps)[0][0] for steps in (1, 20))
+    once, often = (run_powersgd(PowerSGD(rank=1, error_feedback=False), gradients, steps)[0][0] for steps in (1, 20))
     best = torch.linalg.svdvals(sum(gradients))[0]
     assert once.norm() < often.norm() <= best * 1.0001
     assert often.norm() > 0.98 * best
@@ -325,31 +333,33 @@ def test_powersgd_forgets_nothing_and_comes_closer_with_a_warm_start():
 # Bytes
 
 
-@pytest.mark.parametrize("codec", [*CODECS.values(), QSGD(levels=2, block_size=10), TopK(density=0.37)], ids=str)
+@pytest.mark.parametrize(
+    "codec", [*CODECS.values(), QSGDCodec(levels=2, block_size=10), TopKCodec(density=0.37)], ids=str
+)
 @pytest.mark.parametrize("sizes", [(1,), (7,), (8, 1), SIZES])
-def test_a_payload_has_the_bytes_that_are_promised(codec, sizes):
-    flat = Flat(sizes, torch.float32, CPU)
-    payload = encoded(codec, numbers(numel=flat.numel), flat=flat)
-    assert sum(part.nbytes for part in payload.sent) == codec.wire_bytes(flat)
+def test_payload_size_matches_declared_size(codec, sizes):
+    flat = BucketSpec(sizes, torch.float32, CPU)
+    payload = encoded(codec, random_values(numel=flat.numel), flat=flat)
+    assert sum(part.nbytes for part in payload.sent) == codec.payload_bytes(flat)
 
 
 @pytest.mark.parametrize("width", range(1, 9))
 @pytest.mark.parametrize("count", [1, 7, 8, 33])
-def test_packing_is_undone_and_wastes_no_byte(width, count):
+def test_bit_packing_round_trips_at_minimal_size(width, count):
     codes = torch.randint(0, 2**width, (count,), generator=torch.Generator().manual_seed(0)).to(torch.uint8)
     data = bits.pack(codes, width)
     assert data.nbytes == bits.packed_size(count, width) == -(-count * width // 8)
     assert torch.equal(bits.unpack(data, count, width), codes)
 
 
-def test_wide_types_are_unpacked_from_anywhere():
+def test_unpack_handles_unaligned_buffers():
     parts = (torch.tensor([1.5, -2.0]), torch.tensor([3], dtype=torch.uint8))
     row = torch.cat([part.view(torch.uint8) for part in parts])
-    back = unpacked(torch.cat([row[:1], row])[1:], parts)
+    back = unpack_bytes(torch.cat([row[:1], row])[1:], parts)
     assert all(torch.equal(a, b) for a, b in zip(back, parts, strict=True))
 
 
-def test_one_per_cent_of_top_k_is_two_per_cent_of_the_bytes():
+def test_top_k_at_one_percent_density_sends_two_percent_of_bytes():
     workload = task_workload(Digits())
     for workers in (2, 3, 8):
         place = Placement(load_cluster("local"), workers)
@@ -358,24 +368,24 @@ def test_one_per_cent_of_top_k_is_two_per_cent_of_the_bytes():
         assert sparse.nbytes / dense.nbytes == pytest.approx(0.01 * workers, rel=0.02)  # all-gather grows with W
 
 
-# Closed form and record
+# Cost model against simulation
 
 
 @pytest.mark.parametrize(
     "text", ["top_k", "sign_sgd", "terngrad", "powersgd", "compressed", "qsgd:bucket_size=1B", "top_k:overlap=false"]
 )
-def test_the_closed_form_is_the_simulation_where_nothing_contends(text):
+def test_cost_model_matches_simulation_without_contention(text):
     cluster, strategy = load_cluster("ethernet-1g"), parse(text)
-    training = Training(strategy=strategy, task=Digits(), steps=3, batch=64, evaluate=False)
+    training = Trainer(strategy=strategy, task=Digits(), steps=3, batch=64, evaluate=False)
     record = SimulatedEngine(Roofline()).run(training, cluster, workers=4)
     cost = strategy.cost(task_workload(Digits()), Placement(cluster, 4), 64)
-    # The form knows nothing of the few kernels with which a step carries news of a loss that is not finite.
-    assert mean_step(split(record)).step_time == pytest.approx(cost.step_time, rel=0.02)
+    # The cost model omits the few kernels that propagate the non-finite flag.
+    assert mean_step(break_down_run(record)).step_time == pytest.approx(cost.step_time, rel=0.02)
     assert cost.codec > 0
     assert {span.name for span in record.logs[0].spans} >= {"compress", "decompress"}
 
 
-def test_residuals_are_memory():
+def test_memory_estimate_includes_residuals():
     place, workload = Placement(CLUSTER, 2), task_workload(Digits())
     kept = [
         parse(text).cost(workload, place, 64).memory.get("residual", 0) / workload.gradient_bytes
@@ -384,7 +394,7 @@ def test_residuals_are_memory():
     assert kept == [0, 1, 2]
 
 
-# Parts that do not fit
+# Incompatible options
 
 
 @pytest.mark.parametrize(
@@ -407,48 +417,48 @@ def test_residuals_are_memory():
         ),
     ],
 )
-def test_misfits_are_refused_with_what_fits(text, words):
+def test_incompatible_options_raise_with_alternatives(text, words):
     with pytest.raises(IncompatibleParts, match=words):
         parse(text)
 
 
-def test_every_pair_of_codec_and_exchange_runs_or_is_refused():
+def test_every_codec_exchange_pair_runs_or_raises():
     ran = set()
     for codec, way in itertools.product(CODECS, ("all_reduce", "gather_sum", "gtopk_tree")):
         try:
             strategy = Compressed(codec=codec, exchange=way)
         except IncompatibleParts:
             continue
-        train(SIMULATED, strategy, Curve(), 2, steps=2)
+        train(SIMULATED, strategy, CurveFitTask(), 2, steps=2)
         ran.add((codec, way))
     sums = {"none", "fp16", "bf16", "random_k", "terngrad_shared"}
     assert ran == {(c, "gather_sum") for c in CODECS} | {(c, "all_reduce") for c in sums} | {("top_k", "gtopk_tree")}
 
 
-def test_momentum_correction_wants_an_optimizer_with_momentum():
+def test_momentum_correction_requires_momentum_optimizer():
     with pytest.raises(IncompatibleParts, match="Adam"):
-        train(SIMULATED, parse("top_k:feedback=momentum_correction"), Curve(), 2)
+        train(SIMULATED, parse("top_k:feedback=momentum_correction"), CurveFitTask(), 2)
 
 
-def test_momentum_correction_takes_the_momentum_and_learns():
+def test_momentum_correction_learns_digits():
     strategy = parse("top_k:feedback=momentum_correction")
-    result = run(SIMULATED, Training(strategy=strategy, task=Digits(), steps=120, batch=64), 2).results[0]
+    result = run(SIMULATED, Trainer(strategy=strategy, task=Digits(), steps=120, batch=64), 2).results[0]
     assert result["metric"]["accuracy"] > 0.8
 
 
 def test_signs_with_error_feedback_learn():
-    task = DigitsAtRate(rate=0.1, momentum=0.0)
-    result = run(SIMULATED, Training(strategy=parse("sign_sgd"), task=task, steps=200, batch=64), 2).results[0]
+    task = DigitsWithLR(rate=0.1, momentum=0.0)
+    result = run(SIMULATED, Trainer(strategy=parse("sign_sgd"), task=task, steps=200, batch=64), 2).results[0]
     assert result["metric"]["accuracy"] > 0.85
 
 
-def test_shared_scales_hold_127_workers():
+def test_shared_terngrad_rejects_more_than_127_workers():
     with pytest.raises(StrategyError, match="at most 127 workers"):
         parse("terngrad").roles(128)
 
 
 @pytest.mark.parametrize("text", ["top_k:density=0", "gtop_k:density=1.5", "qsgd:levels=128", "powersgd:rank=0"])
-def test_numbers_out_of_range_are_refused(text):
+def test_out_of_range_options_raise(text):
     with pytest.raises(StrategyError, match="give"):
         parse(text)
 
@@ -458,20 +468,20 @@ def test_numbers_out_of_range_are_refused(text):
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
 @pytest.mark.parametrize("codec", CODECS.values(), ids=lambda codec: codec.name)
-def test_no_codec_drops_news_in_the_first_element(codec, bad):
-    x = numbers()
+def test_codecs_preserve_nonfinite_first_element(codec, bad):
+    x = random_values()
     x[0] = bad
     out = decoded(codec, encoded(codec, x))
-    codec.conclude(out)
+    codec.finalize(out)
     assert not out[0].isfinite()
-    again = decoded(codec, encoded(codec, numbers()))
-    codec.add(Payload(encoded(codec, x).sent, encoded(codec, x).known), FLAT, again)
+    again = decoded(codec, encoded(codec, random_values()))
+    codec.add(Payload(encoded(codec, x).sent, encoded(codec, x).shared), FLAT, again)
     assert not again[0].isfinite()
 
 
-def test_the_backend_sums_what_adds_up():
-    gradients = [numbers(seed, 50) for seed in range(2)]
-    total = exchange(AllReduce(), RandomK(density=1.0), gradients)[0][0][0]
+def test_all_reduce_exchange_sums_additive_payloads():
+    gradients = [random_values(seed, 50) for seed in range(2)]
+    total = run_exchange(AllReduce(), RandomK(density=1.0), gradients)[0][0][0]
     assert torch.equal(total, gradients[0] + gradients[1])
 
 
@@ -479,10 +489,10 @@ def test_the_backend_sums_what_adds_up():
 
 
 def attached_loop(text, steps, saved=None):
-    """(weights, the optimizer's momentum inside and after, attachment's and optimizer's state) of both workers."""
+    """Return each worker's weights, momentum during and after `attach`, and hook and optimizer state."""
 
     def main(ctx):
-        task, strategy = Golden(), parse(text)
+        task, strategy = IntegerGradTask(), parse(text)
         model = task.model(ctx.seed)
         optimizer = task.optimizer(model.parameters())
         batches = task.batches(ctx.rank, 2, 8, seed=3)
@@ -507,7 +517,7 @@ def attached_loop(text, steps, saved=None):
     return SIMULATED.run(main, CLUSTER, workers=2).results
 
 
-def test_an_attached_loop_gets_its_momentum_back():
+def test_optimizer_momentum_is_restored_after_attach():
     momenta = attached_loop("top_k:feedback=momentum_correction", 2)[0][1]
     assert momenta == (0.0, 0.5)
 
@@ -517,7 +527,7 @@ def test_an_attached_loop_gets_its_momentum_back():
     ["top_k:density=0.1,bucket_size=64B", "gtop_k:density=0.1", "powersgd:rank=1,min_ratio=0.0", "qsgd", "mg_wfbp"],
 )
 @pytest.mark.parametrize("steps", [1, 3])
-def test_an_attached_loop_goes_on_where_it_was_saved(text, steps):
+def test_attached_loop_resumes_exactly(text, steps):
     whole = attached_loop(text, 5)
     rest = attached_loop(text, 5 - steps, saved=attached_loop(text, steps))
     for mine, other in zip(rest, whole, strict=True):

@@ -1,4 +1,4 @@
-"""What must hold of SASG (arXiv 2112.04088): whom it equals, who uploads when, and that nothing is lost."""
+"""Tests of SASG (arXiv 2112.04088): special cases, upload timing and error feedback."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -12,11 +12,11 @@ from geartrain.common.errors import RunError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batch
-from tests.strategies.quadratic import CLUSTER, Own, Quadratic, history, target
+from tests.strategies.quadratic import CLUSTER, Quadratic, QuadraticBatches, history, target
 
 
 @dataclass(frozen=True)
-class Bowls(Quadratic):
+class FullBatchQuadratic(Quadratic):
     """Worker i's loss is curvature_i / 2 * |x - b_i|^2 in every step: its gradients are those of all its data."""
 
     curvatures: tuple[float, ...] = (1.0, 1.0)
@@ -25,27 +25,27 @@ class Bowls(Quadratic):
         return (batch.targets / 2 * (model.x - batch.inputs).square()).sum()
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "Always":
-        return Always(self, rank)
+        return ConstantBatches(self, rank)
 
 
-class Always(Own):
+class ConstantBatches(QuadraticBatches):
     def take(self, num_samples: int | None = None) -> Batch:
         inputs = target(self.task, self.rank, 0).unsqueeze(0)
         return Batch(inputs, torch.full_like(inputs, self.task.curvatures[self.rank]), self.task.weights[self.rank])
 
 
-UNLIKE = Bowls(curvatures=(0.5, 4.0))
+UNEQUAL_CURVATURES = FullBatchQuadratic(curvatures=(0.5, 4.0))
 
 
 def uploads(text, task, steps=24):
-    """Per worker: the steps in which it uploaded."""
+    """Return the steps in which each worker uploaded."""
 
     def main(ctx):
         worker = parse(text).bind(ctx, task)
         batches, sent = task.batches(ctx.rank, ctx.num_workers, ctx.num_workers, 0), []
         for step in range(steps):
             worker.step(batches)
-            if worker.attachment.state_dict()["own"]["age"] == 1:
+            if worker.step_hooks.state_dict()["own"]["age"] == 1:
                 sent.append(step)
         worker.close()
         return sent
@@ -55,7 +55,7 @@ def uploads(text, task, steps=24):
     return record.results
 
 
-def lag(task, steps, delay=10):
+def reference_lag(task, steps, delay=10):
     """LAG-WK with a server that keeps a running sum: a worker compares with the gradient that it has sent last."""
     x, total = torch.tensor([1.0, -2.0, 3.0], dtype=torch.float64), torch.zeros(3, dtype=torch.float64)
     workers, moved, seen = len(task.weights), [], [x]
@@ -75,54 +75,58 @@ def lag(task, steps, delay=10):
     return sent, seen
 
 
-def test_1_all_numbers_in_every_step_are_synchronous_sgd():
+def test_dense_without_skipping_equals_synchronous():
     ours, synchronous = (history(text, Quadratic(), 6) for text in ("sasg:density=1.0,delay=1", "synchronous"))
     assert all(map(torch.equal, ours.x[0], synchronous.x[0]))
 
 
-def test_2_and_5_all_numbers_of_steady_gradients_are_lag_with_a_running_sum():
-    sent, seen = lag(UNLIKE, 24)
-    assert uploads("sasg:density=1.0,slack=1.0", UNLIKE) == sent
+def test_dense_full_batch_matches_reference_lag():
+    sent, seen = reference_lag(UNEQUAL_CURVATURES, 24)
+    assert uploads("sasg:density=1.0,slack=1.0", UNEQUAL_CURVATURES) == sent
     assert len(sent[0]) < 24
-    for mine, theirs in zip(history("sasg:density=1.0,slack=1.0", UNLIKE, 24).x[0], seen, strict=True):
+    for mine, theirs in zip(history("sasg:density=1.0,slack=1.0", UNEQUAL_CURVATURES, 24).x[0], seen, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-12, atol=1e-12)
 
 
-def test_3_uploads_in_every_step_are_top_k_with_error_feedback():
+def test_no_skipping_equals_top_k_with_error_feedback():
     ours, top_k = (history(text, Quadratic(), 8) for text in ("sasg:density=0.34,delay=1", "top_k:density=0.34"))
     assert all(map(torch.equal, ours.x[1], top_k.x[1]))
 
 
-def test_4_everybody_uploads_first_and_after_the_delay_at_the_latest():
-    for sent in uploads("sasg:delay=5", UNLIKE):
+def test_workers_upload_in_first_step_and_within_delay():
+    for sent in uploads("sasg:delay=5", UNEQUAL_CURVATURES):
         assert sent[0] == 0
         assert max(after - before for before, after in pairwise(sent)) <= 5
 
 
-def test_6_more_slack_means_fewer_uploads_down_to_one_in_each_delay():
-    counts = [sum(map(len, uploads(f"sasg:density=1.0,slack={slack}", UNLIKE))) for slack in (0.0, 1.0, 10.0)]
+def test_more_slack_reduces_uploads():
+    counts = [
+        sum(map(len, uploads(f"sasg:density=1.0,slack={slack}", UNEQUAL_CURVATURES))) for slack in (0.0, 1.0, 10.0)
+    ]
     assert counts == sorted(counts, reverse=True) and counts[0] == 48 > counts[-1]
-    assert uploads("sasg:delay=7,slack=1e12", UNLIKE) == [[0, 7, 14, 21]] * 2
+    assert uploads("sasg:delay=7,slack=1e12", UNEQUAL_CURVATURES) == [[0, 7, 14, 21]] * 2
 
 
-def test_6_too_much_slack_slows_learning():
+def test_excessive_slack_slows_learning():
     """Distance from the optimum, the mean of b_i weighted by curvature, after twelve steps."""
-    ends = [target(UNLIKE, worker, 0) for worker in range(2)]
-    optimum = sum(c * end for c, end in zip(UNLIKE.curvatures, ends, strict=True)) / sum(UNLIKE.curvatures)
-    runs = [history(f"sasg:density=1.0,slack={slack}", UNLIKE, 12).x[0][-1] for slack in (0.0, 1e12)]
+    ends = [target(UNEQUAL_CURVATURES, worker, 0) for worker in range(2)]
+    optimum = sum(c * end for c, end in zip(UNEQUAL_CURVATURES.curvatures, ends, strict=True)) / sum(
+        UNEQUAL_CURVATURES.curvatures
+    )
+    runs = [history(f"sasg:density=1.0,slack={slack}", UNEQUAL_CURVATURES, 12).x[0][-1] for slack in (0.0, 1e12)]
     every, seldom = ((x - optimum).norm() for x in runs)
     assert every < seldom / 2
 
 
-def test_7_flat_losses_are_uploaded_seldom_and_like_ones_alike():
-    flat, steep = uploads("sasg:density=1.0,slack=1.0", UNLIKE)
+def test_flatter_loss_uploads_less_often():
+    flat, steep = uploads("sasg:density=1.0,slack=1.0", UNEQUAL_CURVATURES)
     assert len(flat) < len(steep)
-    one, other = uploads("sasg:density=1.0,slack=1.0", Bowls(same=True))
+    one, other = uploads("sasg:density=1.0,slack=1.0", FullBatchQuadratic(same=True))
     assert one == other
 
 
 @pytest.mark.parametrize("rate", [0.125, 0.03125])
-def test_9_noise_at_the_optimum_does_not_end_the_skipping(rate):
+def test_skipping_continues_under_noise_at_optimum(rate):
     late = [
         step for sent in uploads("sasg:density=1.0,slack=1.0", Quadratic(rate=rate), 60) for step in sent if step >= 40
     ]
@@ -130,7 +134,7 @@ def test_9_noise_at_the_optimum_does_not_end_the_skipping(rate):
 
 
 def loop(closure, steps=3):
-    """Batch norm in a loop of the user's; how many batches its statistics have seen."""
+    """Run an attached loop with batch norm, and return the number of batches that it has tracked."""
 
     def main(ctx):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
@@ -155,10 +159,10 @@ def loop(closure, steps=3):
     return SimulatedEngine().run(main, CLUSTER, workers=2).results
 
 
-def test_gradients_at_old_weights_leave_no_trace_in_statistics():
+def test_recomputed_gradients_do_not_change_batch_norm_statistics():
     assert loop(closure=True) == [3, 3]
 
 
-def test_a_loop_without_a_closure_is_told_what_is_missing():
+def test_step_without_closure_raises():
     with pytest.raises(RunError, match=r"optimizer\.step\(closure\)"):
         loop(closure=False)

@@ -1,4 +1,4 @@
-"""ABS-SGD: one test for each item of the card's "What must hold"."""
+"""Tests of ABS-SGD: its update rule, adaptive batch sizes and cost model."""
 
 from dataclasses import dataclass
 
@@ -10,17 +10,17 @@ from geartrain.common.errors import GeartrainError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster import Cluster, Device, NodeGroup, Star, Wire
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.split import split
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.abs_sgd import ABSSGD
 from geartrain.training.core.worker import Batch, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance.harness import train
-from tests.conformance.tasks import Exploding, Golden
+from tests.conformance.tasks import InfiniteLossTask, IntegerGradTask
 
 ENGINE = SimulatedEngine(compute=Roofline())
 
@@ -32,13 +32,13 @@ def cluster(rate="400 Mbit/s", speeds=()):
         name="bench",
         source="chosen",
         nodes=(NodeGroup(count=8, device=device),),
-        topology=Star(link=Wire(bandwidth=rate, latency="50 us")),
+        topology=Star(link=LinkSpec(bandwidth=rate, latency="50 us")),
         overrides=Overrides(nodes=tuple(NodeOverride(node=i, speed=s) for i, s in enumerate(speeds) if s != 1)),
     )
 
 
 @dataclass(frozen=True)
-class Bowl(Task):
+class QuadraticTask(Task):
     """curvature/2 |x - b|^2 with the sample b: the gradient is curvature * (x - b)."""
 
     curvature: float = 1.0
@@ -61,11 +61,11 @@ class Bowl(Task):
         return {}
 
     def batches(self, rank, num_workers, batch, seed):
-        return Numbers(rank, batch)
+        return CountingBatches(rank, batch)
 
 
-class Numbers:
-    """Sample k of worker r is r + k/8 in all places; what was taken is kept."""
+class CountingBatches:
+    """Batches in which every element of worker r's sample k is r + (k/8 mod 2)."""
 
     def __init__(self, rank, batch):
         self.rank, self.batch, self.next = rank, batch, 0
@@ -83,7 +83,7 @@ class Numbers:
         self.next = state["next"]
 
 
-def rounds(strategy, task, workers, steps, place):
+def run_rounds(strategy, task, workers, steps, place):
     """Samples of each worker in each round, and x after each round, on every worker."""
 
     def main(ctx):
@@ -103,7 +103,7 @@ def rounds(strategy, task, workers, steps, place):
     return ENGINE.run(main, place, workers=workers)
 
 
-def means(task, counts, points):
+def mean_gradients(task, counts, points):
     """The mean gradient over the union of all workers' samples in each round, at the weights of that round."""
     taken, found = [0] * len(counts), []
     for t in range(len(counts[0])):
@@ -117,56 +117,58 @@ def means(task, counts, points):
 
 
 @pytest.mark.parametrize("speeds", [(), (0.5,)])
-def test_1_and_3_and_4_the_update_is_the_mean_over_all_samples_one_round_late(speeds):
-    task = Bowl()
+def test_update_is_previous_rounds_mean_gradient(speeds):
+    task = QuadraticTask()
     strategy = ABSSGD(microbatch_size=2, max_microbatches=5, lr_scale=1.0)
-    record = rounds(strategy, task, 3, 6, cluster("10 Mbit/s", speeds))
+    record = run_rounds(strategy, task, 3, 6, cluster("10 Mbit/s", speeds))
     counts, points = [result[0] for result in record.results], record.results[0][1]
     for result in record.results:
         assert all(map(torch.equal, result[1], points)), "the same weights on all workers"
-    gradients = means(task, counts, points)
+    gradients = mean_gradients(task, counts, points)
     torch.testing.assert_close(points[1], points[0])  # nothing to apply yet
     for t in range(1, 6):
         torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1])
     torch.testing.assert_close(points[7], points[6] - task.rate * gradients[5])  # nothing is dropped at the end
 
 
-def test_2_one_worker_with_one_micro_batch_is_delayed_sgd():
-    task = Bowl()
-    points = rounds(ABSSGD(microbatch_size=4, max_microbatches=1, lr_scale=1.0), task, 1, 5, cluster()).results[0][1]
-    gradients = means(task, [[4] * 5], points)
+def test_one_worker_with_one_microbatch_is_delayed_sgd():
+    task = QuadraticTask()
+    points = run_rounds(ABSSGD(microbatch_size=4, max_microbatches=1, lr_scale=1.0), task, 1, 5, cluster()).results[0][
+        1
+    ]
+    gradients = mean_gradients(task, [[4] * 5], points)
     for t in range(1, 5):
         torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1], rtol=0, atol=1e-15)
 
 
-def counted(strategy, place, workers=4, steps=8):
-    training = Training(strategy=strategy, task=Digits(), steps=steps, batch=64, evaluate=False)
+def count_samples(strategy, place, workers=4, steps=8):
+    training = Trainer(strategy=strategy, task=Digits(), steps=steps, batch=64, evaluate=False)
     record = ENGINE.run(training, place, workers=workers)
     return record, [sum(step.values["samples"] for step in log.steps[2:]) for log in record.logs]
 
 
-def test_5_counts_follow_speeds():
-    _, samples = counted(ABSSGD(microbatch_size=4), cluster())
+def test_sample_counts_are_proportional_to_speed():
+    _, samples = count_samples(ABSSGD(microbatch_size=4), cluster())
     assert len(set(samples)) == 1
-    _, (slow, *fast) = counted(ABSSGD(microbatch_size=4), cluster(speeds=(0.5,)))
+    _, (slow, *fast) = count_samples(ABSSGD(microbatch_size=4), cluster(speeds=(0.5,)))
     assert len(set(fast)) == 1 and fast[0] / slow == pytest.approx(2, abs=0.35)
 
 
-def test_6_workers_hardly_wait():
-    """The issue's devices 1, 1 and 0.5: waits near zero."""
+def test_unequal_workers_hardly_wait():
+    """The devices have speeds 1, 1 and 0.5."""
     for micro_batch, most in ((1, 0.03), (4, 0.12)):
-        record, _ = counted(
+        record, _ = count_samples(
             ABSSGD(microbatch_size=micro_batch, max_microbatches=512), cluster(speeds=(0.5,)), workers=3
         )
-        for rank in split(record).ranks:
-            idle = sum(step.shares.wait + step.shares.exposed_communication for step in rank.steps[2:])
-            assert idle <= most * sum(step.shares.time for step in rank.steps[2:])
+        for rank in break_down_run(record).ranks:
+            idle = sum(step.times.wait + step.times.exposed_communication for step in rank.steps[2:])
+            assert idle <= most * sum(step.times.time for step in rank.steps[2:])
 
 
-def test_7_a_delay_of_one_bears_half_of_the_rate():
+def test_one_step_delay_halves_stable_learning_rate():
     def end(rate):
-        points = rounds(
-            ABSSGD(microbatch_size=2, max_microbatches=1, lr_scale=1.0), Bowl(rate=rate), 1, 80, cluster()
+        points = run_rounds(
+            ABSSGD(microbatch_size=2, max_microbatches=1, lr_scale=1.0), QuadraticTask(rate=rate), 1, 80, cluster()
         ).results[0][1]
         return (points[-1] - 1).abs().max().item()
 
@@ -174,18 +176,18 @@ def test_7_a_delay_of_one_bears_half_of_the_rate():
 
 
 class PlainDigits(Digits):
-    """Without momentum, which does not go with late gradients."""
+    """Digits without momentum, which works poorly with stale gradients."""
 
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=0.2)
 
 
-def test_8_it_reaches_a_loss_before_methods_that_wait():
+def test_reaches_target_loss_before_synchronous():
     place = cluster(rate="200 Mbit/s", speeds=(0.5,))
 
     def time_to(strategy, steps):
         record = ENGINE.run(
-            Training(strategy=strategy, task=PlainDigits(), steps=steps, batch=64, evaluate=False), place, workers=4
+            Trainer(strategy=strategy, task=PlainDigits(), steps=steps, batch=64, evaluate=False), place, workers=4
         )
         losses = [sum(log.steps[t].values["loss"] for log in record.logs) / 4 for t in range(steps)]
         means = [sum(losses[t - 4 : t + 1]) / 5 for t in range(4, steps)]
@@ -195,27 +197,27 @@ def test_8_it_reaches_a_loss_before_methods_that_wait():
     assert time_to(ABSSGD(microbatch_size=8, lr_scale=1.0), 100) < time_to(parse("synchronous:overlap=false"), 100)
 
 
-def test_a_target_makes_rounds_as_large_as_asked():
+def test_rounds_reach_target_batch():
     place = cluster("10 Gbit/s")
-    record, _ = counted(ABSSGD(microbatch_size=2, target_batch=40), place)
+    record, _ = count_samples(ABSSGD(microbatch_size=2, target_batch=40), place)
     for t in range(8):
         assert sum(log.steps[t].values["samples"] for log in record.logs) >= 40
-    record, samples = counted(ABSSGD(microbatch_size=2, max_microbatches=3, target_batch=1000), place)
+    record, samples = count_samples(ABSSGD(microbatch_size=2, max_microbatches=3, target_batch=1000), place)
     assert samples == [6 * 6] * 4, "nobody computes more than it may, and nobody waits for ever"
 
 
-def test_the_closed_form_is_near_the_simulation():
+def test_cost_model_is_close_to_simulation():
     place, strategy = cluster("100 Mbit/s"), ABSSGD(microbatch_size=4)
-    record, _ = counted(strategy, place)
+    record, _ = count_samples(strategy, place)
     steps = record.logs[0].steps
     measured = (steps[-1].end - steps[1].end) / (len(steps) - 2)
     form = strategy.cost(task_workload(Digits()), Placement(place, 4), 64)
     assert form.step_time == pytest.approx(measured, rel=0.1)
 
 
-def test_a_nan_ends_the_run_and_misfits_are_refused():
-    training = Training(
-        strategy=ABSSGD(microbatch_size=2, max_microbatches=2), task=Exploding(rank=1, step=2), steps=5, batch=6
+def test_nonfinite_loss_and_invalid_options_raise():
+    training = Trainer(
+        strategy=ABSSGD(microbatch_size=2, max_microbatches=2), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6
     )
     with pytest.raises(GeartrainError, match="worker 1 became inf"):
         ENGINE.run(training, cluster(), workers=3)
@@ -225,7 +227,7 @@ def test_a_nan_ends_the_run_and_misfits_are_refused():
         with pytest.raises(StrategyError, match=f"lr_scale={rate}.*give"):
             ABSSGD(lr_scale=rate)
 
-    class Half(Golden):
+    class Half(IntegerGradTask):
         def model(self, seed):
             return super().model(seed).half()
 
@@ -233,17 +235,17 @@ def test_a_nan_ends_the_run_and_misfits_are_refused():
         train(ENGINE, ABSSGD(), Half(), 2)
 
 
-def test_awkward_parameters_train_alike_on_all_workers():
-    results = train(ENGINE, ABSSGD(microbatch_size=2, max_microbatches=2), Golden(awkward=True), 3)
+def test_workers_agree_with_unused_frozen_and_tied_parameters():
+    results = train(ENGINE, ABSSGD(microbatch_size=2, max_microbatches=2), IntegerGradTask(awkward=True), 3)
     assert all(map(torch.equal, results[0]["weights"], results[2]["weights"]))
-    assert not torch.equal(results[0]["weights"][0], Golden(awkward=True).model(0).tensors[0])
+    assert not torch.equal(results[0]["weights"][0], IntegerGradTask(awkward=True).model(0).tensors[0])
 
 
 @pytest.mark.multi
-def test_real_processes():
+def test_loss_decreases_on_real_processes():
     from geartrain.engines.real.engine import RealEngine
 
-    training = Training(strategy=ABSSGD(microbatch_size=8, max_microbatches=4), task=Digits(), steps=60, batch=64)
+    training = Trainer(strategy=ABSSGD(microbatch_size=8, max_microbatches=4), task=Digits(), steps=60, batch=64)
     record = RealEngine().run(training, cluster(), workers=2)
     first, second = record.results[:2]
     assert first["losses"][-1] < first["losses"][0] and len(second["losses"]) == 60

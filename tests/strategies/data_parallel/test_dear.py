@@ -1,4 +1,4 @@
-"""What must hold of DeAR (Zhang et al., ICDCS 2023, arXiv 2302.12445), simulated; the numbers are those of its card."""
+"""Tests of DeAR (Zhang et al., ICDCS 2023, arXiv 2302.12445), mostly on the simulated engine."""
 
 import functools
 import itertools
@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from geartrain.analysis.studies.dear_figures import fused_step, ideal_gain, ideal_step
-from geartrain.common.errors import NotFinite, RunError, StrategyError
-from geartrain.distributed.collectives.messages import whole
+from geartrain.common.errors import NonFiniteLossError, RunError, StrategyError
+from geartrain.distributed.collectives.p2p import as_subgroup
 from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place, ring_all_reduce
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
@@ -21,18 +21,18 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.dear import DeAR
-from geartrain.strategies.data_parallel.dear.cost import Groups, timeline
+from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time
 from geartrain.training.core.worker import Task
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
-from tests.conformance.harness import CLUSTER, Steps, run, sent_per_step, train
-from tests.conformance.tasks import Curve, Exploding, Golden
-from tests.strategies.data_parallel.test_ps_p2p_ring import Layers, cost, simulate, step_time
+from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step, train
+from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
+from tests.strategies.data_parallel.test_ps_p2p_ring import LinearStackTask, cost, simulate, step_time
 
 # Group's constants for clusters of 64 GPUs, T = a + b * bytes: (a, b).
 TEN_GIGABIT, INFINIBAND = (7.043e-3, 0.964e-9), (0.806e-3, 0.589e-9)
-RESNET50 = ("resnet50", 253.1, 64)  # samples per second alone, samples per worker: the card of the survey, read
+RESNET50 = ("resnet50", 253.1, 64)  # single-GPU samples per second and batch per worker, from the survey
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Deep(Task):
         return {"sum": sum(float(p.detach().sum()) for p in model.parameters())}
 
     def batches(self, rank, num_workers, batch, seed):
-        return Curve().batches(rank, num_workers, batch, seed)
+        return CurveFitTask().batches(rank, num_workers, batch, seed)
 
 
 def equal(left, right):
@@ -86,11 +86,11 @@ OPTIMIZERS = [
 ]
 
 
-# 1, 2
+# Equivalence with synchronous
 
 
 @pytest.mark.parametrize("task", OPTIMIZERS, ids=["plain", "momentum", "nesterov", "adam"])
-def test_1_weights_are_those_of_synchronous_to_the_bit_with_the_same_order_of_sums(task):
+def test_weights_equal_synchronous_with_same_reduction_order(task):
     reference = weights("synchronous:bucket_size=none,exchange=ring", task, steps=6)
     assert equal(weights("dear:bucket_size=none,exchange=ring", task, steps=6), reference)
     reference = weights("synchronous:bucket_size=1B,exchange=ring", task, steps=6)
@@ -98,13 +98,13 @@ def test_1_weights_are_those_of_synchronous_to_the_bit_with_the_same_order_of_su
 
 
 @pytest.mark.parametrize("text", ["dear", "dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=measured"])
-def test_1_weights_are_those_of_synchronous_to_rounding_else(text):
+def test_weights_are_close_to_synchronous_with_other_reduction_order(text):
     task = Deep(momentum=0.9, weight_decay=0.01)
     for mine, other in zip(weights(text, task, steps=6), weights("synchronous", task, steps=6), strict=True):
         torch.testing.assert_close(mine, other, rtol=1e-5, atol=1e-6)
 
 
-def test_2_one_group_and_many_give_the_same_weights():
+def test_grouping_does_not_change_weights():
     one, *others = (
         weights(f"dear:{grouping}", Deep(momentum=0.5), 2, steps=6)
         for grouping in (
@@ -118,16 +118,16 @@ def test_2_one_group_and_many_give_the_same_weights():
     assert all(equal(one, other) for other in others)
 
 
-# 3
+# Reduce-scatter and all-gather
 
 
 @pytest.mark.parametrize("numel", [1, 4, 5, 31])
-def test_3_a_scatter_and_a_gather_are_an_all_reduce_to_the_bit(numel):
+def test_reduce_scatter_plus_all_gather_equals_all_reduce(numel):
     def main(ctx):
         flat = torch.randn(numel, generator=torch.Generator().manual_seed(ctx.rank))
         other = flat.clone()
-        reduce_scatter_in_place(flat, whole(ctx.workers), 1)
-        all_gather_in_place(flat, whole(ctx.workers), 1)
+        reduce_scatter_in_place(flat, as_subgroup(ctx.workers), 1)
+        all_gather_in_place(flat, as_subgroup(ctx.workers), 1)
         ring_all_reduce(other, ctx.workers)
         return torch.equal(flat, other)
 
@@ -135,22 +135,22 @@ def test_3_a_scatter_and_a_gather_are_an_all_reduce_to_the_bit(numel):
 
 
 @pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=1,exchange=ring"])
-def test_3_sizes_that_do_not_divide(text):
+def test_indivisible_sizes_match_synchronous(text):
     """27, 63, 77 and 22 elements on 5 workers."""
-    assert equal(weights(text, Golden(), 5, batch=16), weights("synchronous", Golden(), 5, batch=16))
+    assert equal(weights(text, IntegerGradTask(), 5, batch=16), weights("synchronous", IntegerGradTask(), 5, batch=16))
     for mine, other in zip(weights(text, Deep(), 5), weights("synchronous", Deep(), 5), strict=True):
         torch.testing.assert_close(mine, other, rtol=1e-5, atol=1e-6)
 
 
-# 4
+# Traffic
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
-def test_4_bytes_are_those_of_an_all_reduce_and_padding(workers):
+def test_traffic_equals_all_reduce_plus_padding(workers):
     task, steps = Deep(), 3
 
     def sent(text):
-        record = run(SIMULATED, Steps(parse(text), task, steps, 2 * workers), workers)
+        record = run(SIMULATED, StepRunner(parse(text), task, steps, 2 * workers), workers)
         return [traffic.nbytes for traffic in sent_per_step(record, steps, 1)]
 
     ring = sent("synchronous:bucket_size=1B,exchange=ring")
@@ -166,18 +166,18 @@ def test_4_bytes_are_those_of_an_all_reduce_and_padding(workers):
 @pytest.mark.parametrize(
     "text", ["dear:modules_per_bucket=1", "dear:bucket_size=300B", "dear:modules_per_bucket=3,exchange=ring"]
 )
-def test_4_bytes_and_messages_of_many_groups_are_those_of_the_cost(text, workers):
+def test_traffic_matches_cost_model(text, workers):
     strategy, task = parse(text), Deep()
-    record = run(SIMULATED, Steps(strategy, task, 3, 2 * workers), workers)
+    record = run(SIMULATED, StepRunner(strategy, task, 3, 2 * workers), workers)
     expected = strategy.cost(task_workload(task), Placement(CLUSTER, workers), 2 * workers).sent
     assert sent_per_step(record, 3, 1) == list(expected)
 
 
-# 5
+# Deferred updates
 
 
 @pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=ring"])
-def test_5_before_it_is_settled_the_last_update_is_missing(text):
+def test_last_update_is_pending_until_applied(text):
     steps, task = 4, Deep(momentum=0.9)
 
     def main(ctx):
@@ -199,10 +199,10 @@ def test_5_before_it_is_settled_the_last_update_is_missing(text):
     assert equal(again, current)
 
 
-# 6
+# Speedup
 
 
-def test_6_the_gain_over_wait_free_backpropagation_in_the_ideal_model():
+def test_ideal_speedup_over_wfbp_peaks_at_25_percent():
     gains = [ideal_gain(k / 100) for k in range(1, 4000)]
     assert min(gains) >= 1 and max(gains) == ideal_gain(4.0) == 1.25
     assert ideal_gain(2.0) == 1 and ideal_gain(1e6) == pytest.approx(1, abs=1e-5)
@@ -211,9 +211,9 @@ def test_6_the_gain_over_wait_free_backpropagation_in_the_ideal_model():
 
 
 def grouped(all_reduces, gathered):
-    """Groups of one layer each; a share of their all-reduces behind the next forward."""
+    """Return one-layer groups that spend the fraction `gathered` of each all-reduce in the all-gather."""
     count = len(all_reduces)
-    return Groups(
+    return GroupTimes(
         layers=[[k] for k in range(count)],
         scatter=[(1 - gathered) * seconds for seconds in all_reduces],
         gather=[gathered * seconds for seconds in all_reduces],
@@ -223,10 +223,10 @@ def grouped(all_reduces, gathered):
 
 @pytest.mark.parametrize("count", [1, 2, 5, 40])
 @pytest.mark.parametrize("seconds", [0.0, 0.1, 1.0, 2.0, 3.0, 4.0, 10.0])
-def test_6_alike_groups_are_never_slower_than_whole_all_reduces(count, seconds):
+def test_splitting_equal_groups_is_never_slower(count, seconds):
     forward, backward = [1.0] * count, [2.0] * count
-    mine = timeline(forward, backward, grouped([seconds] * count, 0.5)).seconds
-    whole_ones = timeline(forward, backward, grouped([seconds] * count, 0.0)).seconds
+    mine = estimate_step_time(forward, backward, grouped([seconds] * count, 0.5)).seconds
+    whole_ones = estimate_step_time(forward, backward, grouped([seconds] * count, 0.0)).seconds
     rounding = 1e-9
     assert 3 * count <= mine <= whole_ones + rounding and whole_ones <= 1.25 * mine + rounding
     assert seconds or mine == 3 * count
@@ -235,19 +235,22 @@ def test_6_alike_groups_are_never_slower_than_whole_all_reduces(count, seconds):
     assert mine >= ideal_step("dear", count, 2 * count, count * seconds) - 1e-9
 
 
-def test_6_unlike_groups_may_be_slower():
-    """The card's claim for equal groups needs them alike: here all gradients lie in the last layer, as with a large
-    classifier. Backward would have hidden its all-reduce; the forward before it, which gathers, is too short.
+def test_splitting_unequal_groups_can_be_slower():
+    """The speedup needs equal groups. Here all gradients are in the last layer, like a large classifier.
+
+    Backward would hide its all-reduce, but the preceding forward is too short to hide its all-gather.
     """
     forward, backward = [1.0, 0.1], [2.0, 0.2]
-    split = timeline(forward, backward, grouped([0.0, 2.0], 0.5))
+    split = estimate_step_time(forward, backward, grouped([0.0, 2.0], 0.5))
     assert split.seconds == pytest.approx(3.3)
     forward, backward = [0.1, 1.0], [2.0, 0.2]
-    split, together = (timeline(forward, backward, grouped([0.0, 2.0], share)).seconds for share in (0.5, 0.0))
+    split, together = (
+        estimate_step_time(forward, backward, grouped([0.0, 2.0], share)).seconds for share in (0.5, 0.0)
+    )
     assert (split, together) == (pytest.approx(4.2), pytest.approx(3.3))
 
 
-# 7
+# Bucket size
 
 
 def best_threshold(startup, per_byte):
@@ -257,7 +260,7 @@ def best_threshold(startup, per_byte):
     return grid[times.index(least)], times[0] / least, times[-1] / least
 
 
-def test_7_the_best_threshold_lies_inside_and_grows_with_latency():
+def test_best_bucket_size_is_interior_and_grows_with_latency():
     ten = best_threshold(*TEN_GIGABIT)
     assert 1e6 < ten[0] < 100e6 and min(ten[1:]) > 1.1
     places = [best_threshold(factor * TEN_GIGABIT[0], TEN_GIGABIT[1])[0] for factor in (0.0, 0.1, 1.0, 3.0)]
@@ -265,10 +268,10 @@ def test_7_the_best_threshold_lies_inside_and_grows_with_latency():
     assert best_threshold(*INFINIBAND)[0] < ten[0]
 
 
-# 8: the tuner by itself is in tests/strategies/data_parallel/test_tuner.py
+# Tuning; unit tests of the tuner are in test_tuner.py
 
 
-def test_8_a_tuned_run_finds_a_threshold_close_to_the_best_of_a_grid():
+def test_tuning_finds_near_optimal_bucket_size():
     workload, workers = get_workload("resnet50"), 2
     cluster = load_cluster("ethernet-10g")
     wire = cluster.topology.link.model_copy(update={"latency": 6e-3})
@@ -296,15 +299,15 @@ def test_8_a_tuned_run_finds_a_threshold_close_to_the_best_of_a_grid():
     assert record.results[0] <= 1.03 * min(times)
 
 
-# Closed form
+# Cost model
 
 
 @pytest.mark.parametrize("text", ["dear", "dear:bucket_size=5MB", "dear:bucket_size=none", "dear:exchange=measured"])
 @pytest.mark.parametrize("cluster", ["ethernet-10g", "ethernet-100g"])
-def test_the_closed_form_is_the_simulation(text, cluster):
-    """Nothing contends and shares divide: what is left is the price of a queue."""
+def test_cost_model_matches_simulation(text, cluster):
+    """There is no contention and all sizes divide evenly, so only queueing has to be modeled."""
     strategy, workload = parse(text), get_workload("resnet50")
-    training = Training(strategy=strategy, task=WorkloadTask(workload), steps=4, batch=256)
+    training = Trainer(strategy=strategy, task=WorkloadTask(workload), steps=4, batch=256)
     record = SimulatedEngine(Roofline()).run(training, load_cluster(cluster), workers=8, meta=True)
     expected = strategy.cost(workload, Placement(load_cluster(cluster), 8), 256)
     assert step_time(record) == pytest.approx(expected.step_time, rel=1e-9)
@@ -313,31 +316,31 @@ def test_the_closed_form_is_the_simulation(text, cluster):
 @pytest.mark.parametrize(
     "text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=3,exchange=ring", "dear:bucket_size=600kB"]
 )
-def test_simulated_steps_of_a_real_task_take_what_the_cost_says(text):
-    task, workers, batch = Layers(), 4, 4 * 16_384
+def test_cost_model_matches_simulation_of_real_task(text):
+    task, workers, batch = LinearStackTask(), 4, 4 * 16_384
     simulated = step_time(simulate(text, workers, task, batch=batch, compute=Roofline(), steps=4))
     assert simulated == pytest.approx(cost(text, workers, task, batch).step_time, rel=1e-2)
 
 
-def test_measured_takes_the_faster_and_the_cost_says_what_it_assumes():
+def test_measured_exchange_picks_faster_implementation():
     task, workers = Deep(), 3
     expected = cost("dear:exchange=measured", workers, task, 6)
     assert any("ring for 0 group(s)" in note for note in expected.notes)
-    record = run(SIMULATED, Steps(parse("dear:exchange=measured"), task, 3, 6), workers)
+    record = run(SIMULATED, StepRunner(parse("dear:exchange=measured"), task, 3, 6), workers)
     assert sent_per_step(record, 3, 1) == list(expected.sent)
     assert record.logs[0].steps[0].begin > 0  # timed before the first step
 
 
-# On the way: evaluation, checkpoints, losses that are not finite, tuning
+# Evaluation, checkpoints, non-finite losses and tuning during a run
 
 
 @pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=1,exchange=ring"])
-def test_an_evaluation_on_the_way_sees_settled_weights_and_changes_nothing(text):
+def test_mid_run_evaluation_sees_updated_weights_without_side_effects(text):
     def results(strategy, targets=None):
-        training = Training(strategy=parse(strategy), task=Deep(momentum=0.9), steps=5, batch=8, targets=targets)
+        training = Trainer(strategy=parse(strategy), task=Deep(momentum=0.9), steps=5, batch=8, targets=targets)
         return SIMULATED.run(training, CLUSTER, workers=2).results[0]
 
-    every = Targets(evaluate_every=2)
+    every = StoppingTargets(evaluate_every=2)
     watched, plain, reference = results(text, every), results(text), results("synchronous", every)
     assert watched["evaluations"] == reference["evaluations"] and len(watched["evaluations"]) == 2
     assert watched["losses"] == plain["losses"] == reference["losses"]
@@ -345,10 +348,12 @@ def test_an_evaluation_on_the_way_sees_settled_weights_and_changes_nothing(text)
 
 
 @pytest.mark.parametrize("engine", [SIMULATED, pytest.param(None, marks=pytest.mark.multi)], ids=["simulated", "real"])
-def test_a_loss_that_is_not_finite_stops_the_others_one_step_later(engine):
-    training = Training(strategy=parse("dear:modules_per_bucket=1"), task=Exploding(rank=1, step=2), steps=6, batch=6)
+def test_nonfinite_loss_stops_other_workers_one_step_later(engine):
+    training = Trainer(
+        strategy=parse("dear:modules_per_bucket=1"), task=InfiniteLossTask(rank=1, step=2), steps=6, batch=6
+    )
     if engine is None:
-        with pytest.raises(NotFinite, match="worker 1 became inf in step 2"):
+        with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
             real_engine().run(training, CLUSTER, workers=3)
         return
     ends = {}
@@ -356,7 +361,7 @@ def test_a_loss_that_is_not_finite_stops_the_others_one_step_later(engine):
     def main(ctx):
         try:
             ends[ctx.rank] = training(ctx)
-        except NotFinite as error:
+        except NonFiniteLossError as error:
             ends[ctx.rank] = error
 
     engine.run(main, CLUSTER, workers=3)
@@ -371,10 +376,10 @@ def test_regrouping_while_training_keeps_the_optimizer_and_the_weights():
     assert equal(tuned, weights("synchronous", task, 2, steps=57))
 
 
-def test_measured_goes_on_from_what_was_saved():
+def test_measured_exchange_resumes_exactly():
     task, strategy = Deep(adam=True), parse("dear:modules_per_bucket=1,exchange=measured")
     saved = train(SIMULATED, strategy, task, 2, steps=2)
-    main = Steps(strategy, task, 3, 8, tuple(result["state"] for result in saved))
+    main = StepRunner(strategy, task, 3, 8, tuple(result["state"] for result in saved))
     rest = run(SIMULATED, main, 2).results
     assert equal(rest[0]["weights"], weights(str(strategy), task, 2, steps=5))
 
@@ -382,7 +387,7 @@ def test_measured_goes_on_from_what_was_saved():
 # Models whose modules do not run in order, or not by themselves
 
 
-class Odd(nn.Module):
+class OutOfOrderModel(nn.Module):
     """Modules in another order than registered, one twice, one never, and a list that never runs by itself."""
 
     def __init__(self, sometimes=False):
@@ -404,8 +409,8 @@ class Odd(nn.Module):
         return self.last(hidden)
 
 
-class Oddly(Deep):
-    """`Odd`, trained."""
+class OutOfOrderTask(Deep):
+    """Task that trains `OutOfOrderModel`."""
 
     def __init__(self, sometimes=False):
         super().__init__(momentum=0.9)
@@ -414,24 +419,24 @@ class Oddly(Deep):
     def model(self, seed):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            return Odd(self.sometimes)
+            return OutOfOrderModel(self.sometimes)
 
 
 @pytest.mark.parametrize(
     "text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=2", "dear:modules_per_bucket=1,exchange=ring"]
 )
-def test_modules_in_another_order_used_twice_never_or_only_by_another_one(text):
-    assert equal(weights(text, Oddly(), 2, steps=5), weights("synchronous", Oddly(), 2, steps=5))
+def test_reordered_reused_and_unused_modules_match_synchronous(text):
+    assert equal(weights(text, OutOfOrderTask(), 2, steps=5), weights("synchronous", OutOfOrderTask(), 2, steps=5))
 
 
-def test_a_parameter_that_only_later_steps_read_behind_the_back_of_its_module_is_refused():
+def test_reading_parameter_with_pending_update_raises():
     with pytest.raises(RunError, match=r"factors\.0 was used in forward while its update was pending"):
-        train(SIMULATED, parse("dear:modules_per_bucket=1"), Oddly(sometimes=True), 2, steps=3)
+        train(SIMULATED, parse("dear:modules_per_bucket=1"), OutOfOrderTask(sometimes=True), 2, steps=3)
 
 
 def test_no_hook_is_left_on_a_module():
     def main(ctx):
-        worker = parse("dear:modules_per_bucket=1").bind(ctx, Oddly())
+        worker = parse("dear:modules_per_bucket=1").bind(ctx, OutOfOrderTask())
         batches = worker_batches(ctx)
         worker.step(batches)
         hooked = sum(len(module._forward_pre_hooks) for module in worker.model.modules())
@@ -445,7 +450,7 @@ def test_no_hook_is_left_on_a_module():
         assert hooked >= 4 and left == 0
 
 
-# Settings
+# Options
 
 
 @pytest.mark.parametrize(
@@ -458,12 +463,12 @@ def test_no_hook_is_left_on_a_module():
         ("dear:modules_per_bucket=0", "too small"),
     ],
 )
-def test_settings_that_say_two_things_are_refused(text, words):
+def test_conflicting_options_raise(text, words):
     with pytest.raises(StrategyError, match=words):
         parse(text)
 
 
-def test_an_optimizer_that_looks_at_all_gradients_is_refused():
+def test_lbfgs_raises():
     class Whole(Deep):
         def optimizer(self, params):
             return torch.optim.LBFGS(params)
@@ -473,10 +478,10 @@ def test_an_optimizer_that_looks_at_all_gradients_is_refused():
 
 
 @pytest.mark.multi
-def test_real_processes_send_the_bytes_of_the_cost_with_our_halves():
-    """Of the whole run: when a lane posts what, beside a step that ends, is nobody's to say on a real clock."""
+def test_real_ring_traffic_matches_cost_model():
+    """Compare totals, since on a real clock background messages cannot be attributed to a step."""
     strategy, task, steps = parse("dear:modules_per_bucket=1,exchange=ring"), Deep(), 3
-    record = run(real_engine(), Steps(strategy, task, steps, 6), 3)
+    record = run(real_engine(), StepRunner(strategy, task, steps, 6), 3)
     assert equal(record.results[0]["weights"], weights(str(strategy), task, 3, steps=steps, batch=6))
     expected = strategy.cost(task_workload(task), Placement(CLUSTER, 3), 6).sent
     for log, traffic in itertools.zip_longest(record.logs, expected):

@@ -1,4 +1,4 @@
-"""DeAR in a user's own loop: it owns the step, and what is seen between steps is one update behind until settled."""
+"""Tests of DeAR in a user's loop, where weights lag by one update until it is applied."""
 
 from dataclasses import dataclass
 
@@ -11,7 +11,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.cases import real_engine
 from tests.strategies.data_parallel.test_dear import equal
-from tests.training.loops import CLUSTER, Train, data, uneven
+from tests.training.loops import CLUSTER, UserLoop, data, uneven
 
 GROUPS = ["dear:modules_per_bucket=1", "dear", "dear:modules_per_bucket=2,exchange=ring"]
 
@@ -35,22 +35,22 @@ def results(train, workers=2):
     ],
     ids=lambda settings: ",".join(settings) or "plain",
 )
-def test_a_loop_gets_the_weights_of_synchronous(text, settings):
+def test_attached_loop_matches_synchronous(text, settings):
     """Also with schedulers, which step between a step and the update that belongs to it."""
-    mine, other = results(Train(text, **settings)), results(Train("synchronous", **settings))
+    mine, other = results(UserLoop(text, **settings)), results(UserLoop("synchronous", **settings))
     for rank in range(2):
         assert equal(mine[rank]["weights"], other[rank]["weights"])
         assert mine[rank]["rates"] == other[rank]["rates"] and mine[rank]["names"]
         assert mine[rank]["hooks"] == other[rank]["hooks"] and not mine[rank]["same"]
 
 
-def test_alone_the_loop_is_as_it_was():
-    assert equal(results(Train("dear"), 1)[0]["weights"], results(Train("none"), 1)[0]["weights"])
+def test_single_worker_loop_is_unchanged():
+    assert equal(results(UserLoop("dear"), 1)[0]["weights"], results(UserLoop("none"), 1)[0]["weights"])
 
 
 @dataclass(frozen=True)
-class Looked:
-    """`main(ctx)`: a loop that looks at its model, saves and goes on."""
+class InspectingLoop:
+    """A `main(ctx)` whose loop inspects and saves its model between steps."""
 
     text: str = "dear:modules_per_bucket=1"
 
@@ -68,7 +68,7 @@ class Looked:
                 stepper.step()
                 if step == 1:
                     seen["before"] = model[0].weight.detach().clone()
-                    if ctx.rank == 0:  # worker 0 alone may evaluate: nobody else is asked for anything
+                    if ctx.rank == 0:  # evaluation needs no other rank
                         model.eval()
                         with torch.no_grad():
                             seen["behind"] = model(torch.ones(1, 3))
@@ -84,20 +84,20 @@ class Looked:
         return seen
 
 
-def test_a_look_between_steps_sees_the_last_update_once_it_is_settled_and_changes_nothing():
+def test_applying_pending_update_between_steps_has_no_side_effects():
     mine, other = (
-        SimulatedEngine().run(Looked(text), CLUSTER, workers=2).results for text in (GROUPS[0], "synchronous")
+        SimulatedEngine().run(InspectingLoop(text), CLUSTER, workers=2).results for text in (GROUPS[0], "synchronous")
     )
     assert torch.equal(mine[0]["settled"], other[0]["settled"]) and torch.equal(other[0]["before"], other[0]["settled"])
     assert not torch.equal(mine[0]["before"], mine[0]["settled"])
     assert torch.equal(mine[0]["current"], other[0]["current"])
     assert not torch.equal(mine[0]["behind"], mine[0]["current"])
     assert equal(mine[0]["weights"], other[0]["weights"]) and equal(mine[0]["weights"], mine[1]["weights"])
-    assert mine[0]["gradients"] == [0] * 4  # what would be in them is nobody's sum
+    assert mine[0]["gradients"] == [0] * 4  # partly reduced gradients are not exposed
     assert mine[0]["state"] == {}
 
 
-def test_a_tuned_loop_has_its_tuner_in_the_state_and_goes_on_from_it():
+def test_tuner_state_is_saved_and_restored():
     def main(ctx):
         model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -120,7 +120,7 @@ def test_a_tuned_loop_has_its_tuner_in_the_state_and_goes_on_from_it():
 
 
 @pytest.mark.multi
-def test_a_loop_on_real_processes():
-    train = Train("dear:modules_per_bucket=1", detour=uneven)
+def test_real_attached_loop_matches_simulation():
+    train = UserLoop("dear:modules_per_bucket=1", uses_optional_layer=uneven)
     mine = real_engine().run(train, CLUSTER, workers=2).results
     assert equal(mine[0]["weights"], results(train)[0]["weights"])

@@ -1,21 +1,21 @@
-"""Pipe-SGD (Li and others, 2018, recalled): its rule, its times, and what it does in a loop."""
+"""Tests of Pipe-SGD (Li and others, 2018, recalled): update rule, timing and use with `attach`."""
 
 import pytest
 import torch
 from torch import nn
 
 import geartrain
-from geartrain.common.errors import NotFinite, StrategyError
+from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
-from tests.conformance.harness import Steps, run, train
-from tests.conformance.tasks import Curve, Exploding, Golden
+from geartrain.training.trainer import Trainer
+from tests.conformance.harness import StepRunner, run, train
+from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 from tests.strategies.local.test_local_updates import SomeUnused
 from tests.strategies.quadratic import Quadratic, history
-from tests.strategies.rounds import BATCH, cluster, round_time, step, workload
+from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
 from tests.training.loops import CLUSTER
 
 UNEQUAL = Quadratic(weights=(1 / 6, 2 / 6, 3 / 6), momentum=0.5, decay=0.01)
@@ -37,7 +37,7 @@ def test_a_mean_gradient_is_applied_one_step_late_and_none_is_lost():
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_it_is_abs_sgd_in_rounds_of_one_micro_batch(workers):
+def test_equals_abs_sgd_with_one_microbatch(workers):
     task = Quadratic(weights=(1 / workers,) * workers, momentum=0.5)
     ours, rounds = (
         history("pipe_sgd", task, 9),
@@ -47,7 +47,7 @@ def test_it_is_abs_sgd_in_rounds_of_one_micro_batch(workers):
 
 
 @pytest.mark.parametrize(("rate", "bears"), [(0.9, True), (1.1, False)])
-def test_a_delay_of_one_bears_half_of_the_rate(rate, bears):
+def test_one_step_delay_halves_stable_learning_rate(rate, bears):
     distance = history("pipe_sgd", Quadratic(rate=rate, spread=0.0), 200).end[0].abs().max()
     assert distance < 1e-3 if bears else distance > 1e3
 
@@ -55,24 +55,24 @@ def test_a_delay_of_one_bears_half_of_the_rate(rate, bears):
 @pytest.mark.parametrize("ratio", [0.25, 0.9, 3.0])
 def test_a_step_takes_the_longer_of_computing_and_the_all_reduce(ratio):
     place = cluster(ratio)
-    assert round_time("pipe_sgd", place) == pytest.approx(max(1.0, ratio) * step(place), rel=2e-3)
+    assert round_time("pipe_sgd", place) == pytest.approx(max(1.0, ratio) * local_step_time(place), rel=2e-3)
     cost = parse("pipe_sgd").cost(workload(), Placement(place, 4), BATCH)
     assert cost.step_time == pytest.approx(round_time("pipe_sgd", place), rel=1e-6)
 
 
-def test_it_goes_on_from_any_step():
-    strategy, task = parse("pipe_sgd"), Curve()
+def test_resumes_exactly_from_any_step():
+    strategy, task = parse("pipe_sgd"), CurveFitTask()
     whole = train(SimulatedEngine(), strategy, task, 3, steps=5)
     for before in range(5):
         saved = train(SimulatedEngine(), strategy, task, 3, steps=before)
         states = tuple(result["state"] for result in saved)
-        rest = run(SimulatedEngine(), Steps(strategy, task, 5 - before, 8, states), 3).results
+        rest = run(SimulatedEngine(), StepRunner(strategy, task, 5 - before, 8, states), 3).results
         for one, two, full in zip(saved, rest, whole, strict=True):
             assert one["losses"] + two["losses"] == full["losses"]
             assert all(map(torch.equal, two["weights"], full["weights"]))
 
 
-class TwoTypes(Curve):
+class TwoTypes(CurveFitTask):
     """Layers of two data types, and a batch that does not divide among three workers."""
 
     def model(self, seed):
@@ -87,30 +87,30 @@ class TwoTypes(Curve):
 
 @pytest.mark.parametrize("task", [SomeUnused(awkward=True), TwoTypes()], ids=["unused", "two types"])
 @pytest.mark.parametrize("workers", [2, 3, 16])
-def test_parameters_that_one_worker_does_not_use_and_several_data_types(task, workers):
+def test_handles_unused_parameters_and_mixed_dtypes(task, workers):
     results = train(SimulatedEngine(), parse("pipe_sgd"), task, workers, steps=3, batch=max(8, workers))
     start = [p for p in task.model(0).parameters()]
     for result in results:
         assert all(map(torch.equal, result["weights"], results[0]["weights"]))
-    if isinstance(task, Golden):
+    if isinstance(task, IntegerGradTask):
         name = [name for name, _ in task.model(0).named_parameters()].index("frozen")
         assert torch.equal(results[0]["weights"][name], start[name])
     else:
         assert not any(map(torch.equal, results[0]["weights"], start))
 
 
-EXPLODING = Training(strategy=parse("pipe_sgd"), task=Exploding(rank=1, step=2), steps=9, batch=6)
+EXPLODING = Trainer(strategy=parse("pipe_sgd"), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
 
 
 @pytest.mark.parametrize("engine", [SimulatedEngine, pytest.param(RealEngine, marks=pytest.mark.multi)])
-def test_a_loss_that_is_not_finite_ends_the_run_for_all(engine):
-    with pytest.raises(NotFinite, match="worker 1 became inf in step 2"):
+def test_nonfinite_loss_raises(engine):
+    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
         engine().run(EXPLODING, CLUSTER, workers=3)
 
 
 @pytest.mark.multi
-def test_real_processes_give_the_weights_of_simulated_ones():
-    main = Steps(parse("pipe_sgd"), Golden(awkward=True), 5, 8)
+def test_real_run_matches_simulation():
+    main = StepRunner(parse("pipe_sgd"), IntegerGradTask(awkward=True), 5, 8)
     real, simulated = (engine.run(main, CLUSTER, workers=3).results for engine in (RealEngine(), SimulatedEngine()))
     for mine, other in zip(real, simulated, strict=True):
         assert mine["losses"] == other["losses"] and all(map(torch.equal, mine["weights"], other["weights"]))
@@ -120,10 +120,10 @@ def test_real_processes_give_the_weights_of_simulated_ones():
 
 
 def attached(steps, saved=(None, None), **settings):
-    """Weights and states of both workers after a loop of two passes a step, a clip and a schedule."""
+    """Return both workers' weights and states after a loop with accumulation, clipping and a scheduler."""
 
     def main(ctx):
-        model, batches = Curve().model(0), Curve().batches(ctx.rank, 2, 8, seed=3)
+        model, batches = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         parts = {"model": model, "optimizer": optimizer, "schedule": schedule, "batches": batches}
@@ -133,7 +133,7 @@ def attached(steps, saved=(None, None), **settings):
                 parts[name].load_state_dict(state)
             for _ in range(steps):
                 for _ in range(2):
-                    (Curve().loss(model, batches.take()) / 2).backward()
+                    (CurveFitTask().loss(model, batches.take()) / 2).backward()
                 nn.utils.clip_grad_norm_(model.parameters(), 0.05)
                 stepper.step()
                 schedule.step()
@@ -154,9 +154,9 @@ def clone(state):
     return state.clone() if isinstance(state, torch.Tensor) else state
 
 
-def by_hand(steps):
-    """The same by one loop over both workers' data: each clipped gradient one step late, the last not clipped."""
-    model, batches = Curve().model(0), [Curve().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
+def reference_loop(steps):
+    """Train in one process, applying each clipped gradient a step later and the last one unclipped."""
+    model, batches = CurveFitTask().model(0), [CurveFitTask().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
     parameters, last = list(model.parameters()), [None] * 4
@@ -164,7 +164,7 @@ def by_hand(steps):
         now = [None] * 4
         if t < steps:
             for part in (*batches, *batches):
-                (Curve().loss(model, part.take()) / 4).backward()
+                (CurveFitTask().loss(model, part.take()) / 4).backward()
             now = [p.grad for p in parameters]
         for parameter, gradient in zip(parameters, last, strict=True):
             parameter.grad = gradient
@@ -177,13 +177,13 @@ def by_hand(steps):
     return [p.detach() for p in parameters]
 
 
-def test_attached_with_passes_clipping_and_a_schedule():
+def test_attached_loop_with_accumulation_and_clipping_matches_reference():
     (first, _), (second, _) = attached(5)
     assert all(map(torch.equal, first, second))
-    torch.testing.assert_close(first, by_hand(5))
+    torch.testing.assert_close(first, reference_loop(5))
 
 
-def test_attached_it_goes_on_from_its_state():
+def test_attached_loop_resumes_exactly():
     whole = attached(5)
     for before in (0, 1, 3):
         rest = attached(5 - before, [states for _, states in attached(before)])
@@ -191,6 +191,6 @@ def test_attached_it_goes_on_from_its_state():
             assert all(map(torch.equal, mine, full))
 
 
-def test_it_refuses_to_skip_unused_parameters():
+def test_skip_unused_raises():
     with pytest.raises(StrategyError, match="leave out skip_unused"):
         attached(1, skip_unused=True)

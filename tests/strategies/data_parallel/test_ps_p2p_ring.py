@@ -1,4 +1,4 @@
-"""What must hold of parameter server, peer-to-peer and ring (arXiv 1909.02061; all closed forms derived), simulated.
+"""Tests of parameter server, peer-to-peer and ring (arXiv 1909.02061) against derived formulas.
 
 W workers, M bytes, links of B bytes per second each way with latency alpha. Compute is free unless a test says
 otherwise, so that a step's time is its communication.
@@ -16,7 +16,7 @@ from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.worker import Batch, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 
 B, ALPHA = 1.25e9, 50e-6
 CLUSTER = load_cluster("ethernet-10g")
@@ -28,8 +28,8 @@ RING = "synchronous:overlap=false,bucket_size=none,exchange=ring"
 RESNET50 = 25_557_032
 
 
-class Flat(Task):
-    """One parameter of so many elements and next to no compute."""
+class SingleTensorTask(Task):
+    """Task with one parameter of `numel` elements and almost no compute."""
 
     name, source = "flat", "made for tests"
 
@@ -51,13 +51,15 @@ class Flat(Task):
         return {}
 
     def batches(self, rank, num_workers, batch, seed):
-        return Same(Batch(torch.zeros(batch // num_workers), torch.zeros(batch // num_workers), 1 / num_workers))
+        return RepeatedBatch(
+            Batch(torch.zeros(batch // num_workers), torch.zeros(batch // num_workers), 1 / num_workers)
+        )
 
 
-class Layers(Flat):
-    """Eight layers of 256 x 256: on 10 Gbit/s and 16,384 samples, computing and communicating take about as long.
+class LinearStackTask(SingleTensorTask):
+    """Eight 256 x 256 layers, whose compute and communication balance at 10 Gbit/s and 16,384 samples.
 
-    All kernels of a layer are bound by arithmetic, so the layer's time is the sum of theirs, as the closed form has it.
+    All kernels are compute-bound, so a layer's time is the sum of its kernels' times, as the cost model assumes.
     """
 
     name = "layers"
@@ -74,10 +76,10 @@ class Layers(Flat):
 
     def batches(self, rank, num_workers, batch, seed):
         inputs = torch.empty(batch // num_workers, 256, device="meta")
-        return Same(Batch(inputs, inputs, 1 / num_workers))
+        return RepeatedBatch(Batch(inputs, inputs, 1 / num_workers))
 
 
-class Same:
+class RepeatedBatch:
     def __init__(self, batch):
         self.batch = batch
 
@@ -93,7 +95,7 @@ class Same:
 
 def simulate(text, workers, task, *, batch=None, compute=None, steps=2):
     strategy = parse(text)
-    training = Training(strategy=strategy, task=task, steps=steps, batch=batch or workers)
+    training = Trainer(strategy=strategy, task=task, steps=steps, batch=batch or workers)
     services = strategy.roles(workers).services
     return SimulatedEngine(compute).run(training, CLUSTER, workers=workers, services=services, meta=True)
 
@@ -104,8 +106,8 @@ def step_time(record, step=-1):
     return max(mark.end - mark.begin for mark in marks)
 
 
-def communication(text, workers, numel):
-    return step_time(simulate(text, workers, Flat(numel)))
+def communication_time(text, workers, numel):
+    return step_time(simulate(text, workers, SingleTensorTask(numel)))
 
 
 def cost(text, workers, task, batch):
@@ -122,7 +124,7 @@ def messages(record, rank):
     return [op.nbytes for op in ops if op.kind == "send"], sum(op.kind == "recv" for op in ops)
 
 
-CLOSED_FORMS = {
+TIME_FORMULAS = {
     PS: lambda w, m: 2 * (ALPHA + w * m / B),
     "parameter_server:servers=2": lambda w, m: 2 * (ALPHA + max(w * m / (2 * B), m / B)),
     "parameter_server:servers=4": lambda w, m: 2 * (ALPHA + max(w * m / (4 * B), m / B)),
@@ -134,27 +136,27 @@ CLOSED_FORMS = {
 }
 
 
-@pytest.mark.parametrize("text", CLOSED_FORMS)
+@pytest.mark.parametrize("text", TIME_FORMULAS)
 @pytest.mark.parametrize("workers", [2, 3, 8])
 @pytest.mark.parametrize("numel", [1_000, 1_000_003])
-def test_times_are_the_closed_forms(text, workers, numel):
+def test_communication_time_matches_formula(text, workers, numel):
     # Not exactly: no number of workers divides the larger size, so a chunk has up to one element more.
-    expected = CLOSED_FORMS[text](workers, 4 * numel)
-    assert communication(text, workers, numel) == pytest.approx(expected, rel=1e-3)
+    expected = TIME_FORMULAS[text](workers, 4 * numel)
+    assert communication_time(text, workers, numel) == pytest.approx(expected, rel=1e-3)
 
 
 @pytest.mark.parametrize(
     ("workers", "milliseconds"),
     [(2, (327.2, 81.9, 81.8, 81.9)), (4, (654.4, 123.0, 245.5, 123.0)), (8, (1308.6, 143.8, 572.8, 143.8))],
 )
-def test_times_of_resnet50_on_10_gbit(workers, milliseconds):
+def test_resnet50_times_match_reference_table(workers, milliseconds):
     """The derived reference table, which rounds to a tenth of a millisecond and M to 102.2 MB."""
-    times = [1e3 * communication(text, workers, RESNET50) for text in (PS, SHARDED, BROADCAST, RING)]
+    times = [1e3 * communication_time(text, workers, RESNET50) for text in (PS, SHARDED, BROADCAST, RING)]
     assert times == pytest.approx(milliseconds, rel=5e-4, abs=0.06)
 
 
 @pytest.mark.parametrize("workers", [2, 4, 8])
-def test_bytes_and_messages_of_the_table(workers):
+def test_traffic_matches_reference_table(workers):
     size = 4 * 64 * workers
     part = size // workers
     table = {
@@ -165,72 +167,74 @@ def test_bytes_and_messages_of_the_table(workers):
         RING: ([part] * (2 * (workers - 1)), 2 * (workers - 1)),
     }
     for text, expected in table.items():
-        record = simulate(text, workers, Flat(size // 4))
+        record = simulate(text, workers, SingleTensorTask(size // 4))
         assert messages(record, 0) == expected, text
-    server = messages(simulate(PS, workers, Flat(size // 4)), workers)[0]
+    server = messages(simulate(PS, workers, SingleTensorTask(size // 4)), workers)[0]
     assert server == [size] * workers
 
 
-def test_a_ring_sends_chunks_of_ceil_or_floor_and_2_w_less_1_m_in_all():
+def test_ring_sends_balanced_chunks_with_expected_total():
     workers, numel = 4, 1_003
-    record = simulate(RING, workers, Flat(numel))
+    record = simulate(RING, workers, SingleTensorTask(numel))
     sizes = [messages(record, rank)[0] for rank in range(workers)]
     assert {size for rank in sizes for size in rank} == {4 * 250, 4 * 251}
     assert all(len(rank) == 2 * (workers - 1) for rank in sizes)
     assert sum(map(sum, sizes)) == 2 * (workers - 1) * 4 * numel
 
 
-def test_one_server_grows_linearly_and_a_ring_hardly_at_all():
+def test_server_time_grows_linearly_and_ring_time_stays_flat():
     numel = 10_000_000
-    servers = [communication(PS, workers, numel) for workers in (2, 4, 8, 16)]
+    servers = [communication_time(PS, workers, numel) for workers in (2, 4, 8, 16)]
     assert [time / servers[0] for time in servers] == pytest.approx([1, 2, 4, 8], rel=1e-2)
-    rings = [communication(RING, workers, numel) for workers in (2, 4, 8, 16)]
+    rings = [communication_time(RING, workers, numel) for workers in (2, 4, 8, 16)]
     assert max(rings) < 2 * min(rings)
     assert rings[-1] == pytest.approx(2 * 4 * numel / B, rel=0.08)  # M (W - 1)/W is 6 % below M at W = 16
 
 
 @pytest.mark.parametrize("workers", [3, 4, 8])
-def test_order_when_bandwidth_decides(workers):
+def test_ring_is_fastest_when_bandwidth_bound(workers):
     numel = 24 * 400_000  # all numbers of workers divide it
-    ring, sharded, broadcast, server = (communication(text, workers, numel) for text in (RING, SHARDED, BROADCAST, PS))
+    ring, sharded, broadcast, server = (
+        communication_time(text, workers, numel) for text in (RING, SHARDED, BROADCAST, PS)
+    )
     assert ring <= sharded * (1 + 1e-9) < broadcast < server
     assert server / broadcast == pytest.approx(2 * workers / (workers - 1), rel=1e-2)
 
 
 @pytest.mark.parametrize("workers", [4, 8])
-def test_latency_decides_for_little_and_the_crossover_is_where_it_should_be(workers):
-    assert communication(PS, workers, 16) == pytest.approx(2 * ALPHA, rel=1e-2)
-    assert communication(RING, workers, 16) == pytest.approx(2 * (workers - 1) * ALPHA, rel=1e-2)
+def test_server_beats_ring_below_crossover_size(workers):
+    assert communication_time(PS, workers, 16) == pytest.approx(2 * ALPHA, rel=1e-2)
+    assert communication_time(RING, workers, 16) == pytest.approx(2 * (workers - 1) * ALPHA, rel=1e-2)
     crossover = B * ALPHA * (workers - 2) / (workers - 1 + 1 / workers) / 4
     for factor, ring_wins in ((0.98, False), (1.02, True)):
         numel = round(crossover * factor)
-        assert (communication(RING, workers, numel) < communication(PS, workers, numel)) == ring_wins
+        assert (communication_time(RING, workers, numel) < communication_time(PS, workers, numel)) == ring_wins
 
 
 def test_a_colocated_server_per_worker_is_sharded_peer_to_peer():
     workers, numel = 4, 400_000
-    servers = simulate(f"parameter_server:servers={workers},placement=colocated", workers, Flat(numel))
-    peers = simulate(SHARDED + ",sends=all_at_once", workers, Flat(numel))
+    servers = simulate(f"parameter_server:servers={workers},placement=colocated", workers, SingleTensorTask(numel))
+    peers = simulate(SHARDED + ",sends=all_at_once", workers, SingleTensorTask(numel))
     assert step_time(servers) == pytest.approx(step_time(peers), rel=1e-9)
-    # At the end of the run each worker tells each server elsewhere with one element.
+    # At the end of the run, each worker sends one element to each remote server.
     ends = 4 * (workers - 1)
     carried = {name: nbytes - ends for name, nbytes in servers.link_bytes.items()}
     assert carried == pytest.approx(peers.link_bytes)
 
 
 def test_a_giant_tensor_makes_its_server_the_hot_spot():
-    even = communication("parameter_server:servers=2", 4, 100_000)
-    whole = communication(
+    even = communication_time("parameter_server:servers=2", 4, 100_000)
+    whole = communication_time(
         "parameter_server:servers=2,partition=tensors", 4, 100_000
     )  # one tensor: one server has it all
-    assert whole == pytest.approx(communication(PS, 4, 100_000))
+    assert whole == pytest.approx(communication_time(PS, 4, 100_000))
     assert even < 0.6 * whole
 
 
 @pytest.mark.parametrize("exchange", ["ring", "native"])
 @pytest.mark.parametrize("workers", [2, 4])
 def test_overlap_hides_communication_behind_backward(exchange, workers):
-    task, batch = Layers(), 16_384 * workers
+    task, batch = LinearStackTask(), 16_384 * workers
 
     def cycle(settings):
         text = f"synchronous:exchange={exchange},{settings}"
@@ -249,7 +253,7 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
 @pytest.mark.parametrize(
     "text",
     [
-        *CLOSED_FORMS,
+        *TIME_FORMULAS,
         "synchronous:bucket_size=270kB",
         "synchronous:bucket_size=270kB,exchange=ring",
         "synchronous:overlap=false,bucket_size=600kB",
@@ -257,31 +261,31 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
         "parameter_server:servers=3,partition=tensors",
     ],
 )
-def test_simulated_steps_take_what_the_cost_says(text):
-    task, workers, batch = Layers(), 4, 4 * 16_384
+def test_cost_model_matches_simulation(text):
+    task, workers, batch = LinearStackTask(), 4, 4 * 16_384
     simulated = step_time(simulate(text, workers, task, batch=batch, compute=Roofline()))
     assert simulated == pytest.approx(cost(text, workers, task, batch).step_time, rel=1e-2)
 
 
 @pytest.mark.parametrize("text", ["single", "synchronous", SHARDED, BROADCAST])
 def test_one_worker_sends_nothing(text):
-    record = simulate(text, 1, Layers(), batch=4_096, compute=Roofline())
-    expected = cost(text, 1, Layers(), 4_096)
+    record = simulate(text, 1, LinearStackTask(), batch=4_096, compute=Roofline())
+    expected = cost(text, 1, LinearStackTask(), 4_096)
     assert record.logs[0].ops == []
     assert expected.exposed_communication == 0 and expected.sent[0].nbytes == 0
     assert step_time(record) == pytest.approx(expected.compute, rel=1e-2)
 
 
-def test_the_cost_says_which_reading_is_used():
-    notes = cost(SHARDED, 4, Flat(100), 4).notes + cost(BROADCAST, 4, Flat(100), 4).notes
+def test_cost_notes_state_latency_terms():
+    notes = cost(SHARDED, 4, SingleTensorTask(100), 4).notes + cost(BROADCAST, 4, SingleTensorTask(100), 4).notes
     assert notes == (
         "sends one_at_a_time: 2 (W - 1) sequential latency terms",
         "sends one_at_a_time: W - 1 sequential latency terms",
     )
 
 
-def test_the_closed_form_bounds_of_overlap():
-    task, workers, batch = Layers(), 4, 4 * 16_384
+def test_overlap_preserves_total_communication_time():
+    task, workers, batch = LinearStackTask(), 4, 4 * 16_384
     workload = task_workload(task)
     place = Placement(CLUSTER, workers)
     whole = Synchronous(overlap=False, bucket_size=270_000, exchange="ring").cost(workload, place, batch)

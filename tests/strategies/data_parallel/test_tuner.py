@@ -1,4 +1,4 @@
-"""The tuner by itself, on times without noise: a rule for the step time of a threshold, and steps of a cost model."""
+"""Unit tests of the Bayesian tuner, on noise-free step times from formulas and a cost model."""
 
 import functools
 import math
@@ -8,20 +8,20 @@ import pytest
 
 from geartrain.analysis.studies.dear_figures import fused_step
 from geartrain.common.errors import ConfigurationError
-from geartrain.strategies.data_parallel.dear.tuner import Tuner
+from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 
 MEGABYTE = 1e6
 
 
 def tuned(seconds, **settings):
     """The tuner after all its trials, and how many steps they took."""
-    tuner = Tuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE, **settings)
+    tuner = BayesianTuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE, **settings)
     steps = 0
     while not tuner.done:
         steps += 1
         assert steps < 1_000
         if tuner.observe(seconds(tuner.value)):
-            tuner.use(tuner.proposal())
+            tuner.use(tuner.propose())
     return tuner, steps
 
 
@@ -55,44 +55,44 @@ def bert(x):
 
 
 @pytest.mark.parametrize("seconds", [bowl, latency_and_bytes, corner, steps_of, resnet50, bert])
-def test_ten_trials_come_within_a_few_per_cent_of_the_best_of_a_grid(seconds):
+def test_ten_trials_come_close_to_grid_optimum(seconds):
     tuner, steps = tuned(seconds)
     assert steps == 55  # a window to warm up, and ten trials
     assert seconds(tuner.value) <= 1.03 * grid(seconds)
     assert MEGABYTE <= tuner.value <= 100 * MEGABYTE * (1 + 1e-9)
 
 
-def test_the_same_times_give_the_same_trials_also_from_a_saved_state():
+def test_trials_are_deterministic_across_resume():
     first, _ = tuned(resnet50)
-    again = Tuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE)
+    again = BayesianTuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE)
     while not again.done:
         if again.observe(resnet50(again.value)):
-            again.use(again.proposal())
-        fresh = Tuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE)
+            again.use(again.propose())
+        fresh = BayesianTuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE)
         fresh.load_state_dict(again.state_dict())
         again = fresh
     assert again.state_dict() == first.state_dict()
 
 
 def test_neither_the_first_window_nor_the_first_step_of_a_window_counts():
-    tuner = Tuner(1.0, 100.0, 25.0, trials=2, window=3)
+    tuner = BayesianTuner(1.0, 100.0, 25.0, trials=2, window=3)
     answers = [tuner.observe(seconds) for seconds in (9.0, 9.0, 9.0, 9.0, 1.0, 3.0)]
     assert answers == [False] * 5 + [True]
     assert tuner.state_dict()["tried"] == [(25.0, 2.0)]
     tuner.use(50.0)
     assert not tuner.done
     assert [tuner.observe(seconds) for seconds in (0.1, 7.0, 7.0)] == [False, False, True]
-    assert tuner.proposal() == 25.0  # the best of those that were tried
+    assert tuner.propose() == 25.0  # the best of those that were tried
     tuner.use(25.0)
     assert tuner.done and not tuner.observe(1.0)
 
 
-def test_times_that_do_not_depend_on_the_number_are_no_error():
+def test_tuner_finishes_on_constant_times():
     tuner, _ = tuned(lambda x: 1.0)
     assert tuner.done
 
 
-def test_without_scikit_learn_it_says_what_to_install(monkeypatch):
+def test_missing_scikit_learn_raises_with_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn", None)
     with pytest.raises(ConfigurationError, match=r"pip install 'geartrain\[tuning\]'"):
-        Tuner(1.0, 100.0, 25.0)
+        BayesianTuner(1.0, 100.0, 25.0)

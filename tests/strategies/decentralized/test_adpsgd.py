@@ -1,4 +1,4 @@
-"""What must hold for D-PSGD and AD-PSGD (`dpsgd`, `adpsgd`): items of the paper's card, and of the issue."""
+"""Tests of D-PSGD (`dpsgd`) and AD-PSGD (`adpsgd`)."""
 
 import os
 import signal
@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.common.errors import NotFinite, StrategyError
+from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.distributed.averaging import mixing
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
@@ -17,16 +17,16 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides, Straggler
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute import Constant
+from geartrain.perf.compute.compute import ConstantCompute
 from geartrain.strategies import parse
 from geartrain.strategies.decentralized.adpsgd import ADPSGD, exchange_time
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.worker import Batch, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
-from tests.conformance.harness import CLUSTER, Steps, plain_loop, run, train
-from tests.conformance.tasks import Curve, Exploding, Golden
-from tests.conformance.test_resume import Noisy, history, latest
+from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, run, train
+from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
+from tests.conformance.test_resume import DropoutTask, history, latest_checkpoint
 from tests.conformance.test_resume import train as train_saved
 
 NODES_OF_8 = load_cluster("v100x8-25g")
@@ -36,7 +36,7 @@ RATE = 0.125
 
 
 @dataclass(frozen=True)
-class Plain(Task):
+class QuadraticTask(Task):
     """A quadratic in double precision under SGD without momentum; `pull=0` takes the gradients away."""
 
     name = "plain"
@@ -62,7 +62,7 @@ class Plain(Task):
 
 
 class Targets:
-    """Each worker pulls to points of its own."""
+    """Batches of random targets that differ between workers."""
 
     def __init__(self, rank, num_workers, batch, size):
         self._random = torch.Generator().manual_seed(rank)
@@ -105,16 +105,16 @@ def spread(models):
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_uniform_mixing_from_an_equal_start_is_synchronous_sgd(workers):
-    task = Curve(torch.float64, linear=True)
+    task = CurveFitTask(torch.float64, linear=True)
     mine = train(SIMULATED, parse("dpsgd:graph=uniform,order=adapt_then_combine"), task, workers, steps=8, batch=10)
     other = train(SIMULATED, parse("synchronous"), task, workers, steps=8, batch=10)
     torch.testing.assert_close(mine[0]["weights"], other[0]["weights"], rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_without_neighbours_it_is_independent_runs(order, monkeypatch):
-    monkeypatch.setattr(mixing, "sources", lambda graph, size, seed=0, step=0: ((),) * size)
-    models, gradients = histories(DPSGD(order=order), Plain(), 3, 4)
+def test_workers_without_neighbours_train_independently(order, monkeypatch):
+    monkeypatch.setattr(mixing, "in_neighbors", lambda graph, size, seed=0, step=0: ((),) * size)
+    models, gradients = histories(DPSGD(order=order), QuadraticTask(), 3, 4)
     for step in range(4):
         np.testing.assert_array_equal(models[step + 1], models[step] - RATE * gradients[step])
     assert spread(models)[-1] > 0
@@ -126,20 +126,20 @@ def test_without_neighbours_it_is_independent_runs(order, monkeypatch):
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_mean_moves_by_the_mean_gradient(graph, order):
-    models, gradients = histories(DPSGD(graph=graph, order=order), Plain(), 5, 6)
+    models, gradients = histories(DPSGD(graph=graph, order=order), QuadraticTask(), 5, 6)
     expected = models[:-1].mean(axis=1) - RATE * gradients.mean(axis=1)
     np.testing.assert_allclose(models[1:].mean(axis=1), expected, rtol=0, atol=1e-14)
 
 
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_a_step_is_the_matrix_form_of_the_rule(graph):
-    models, gradients = histories(DPSGD(graph=graph), Plain(), 6, 4)
+def test_step_matches_mixing_matrix(graph):
+    models, gradients = histories(DPSGD(graph=graph), QuadraticTask(), 6, 4)
     for step in range(4):
-        matrix = mixing.mixing_matrix(mixing.sources(graph, 6, 0, step))
+        matrix = mixing.mixing_matrix(mixing.in_neighbors(graph, 6, 0, step))
         np.testing.assert_allclose(models[step + 1], matrix.T @ models[step] - RATE * gradients[step], atol=1e-14)
-    models, gradients = histories(DPSGD(graph=graph, order="adapt_then_combine"), Plain(), 6, 4)
+    models, gradients = histories(DPSGD(graph=graph, order="adapt_then_combine"), QuadraticTask(), 6, 4)
     for step in range(4):
-        matrix = mixing.mixing_matrix(mixing.sources(graph, 6, 0, step))
+        matrix = mixing.mixing_matrix(mixing.in_neighbors(graph, 6, 0, step))
         np.testing.assert_allclose(models[step + 1], matrix.T @ (models[step] - RATE * gradients[step]), atol=1e-14)
 
 
@@ -149,7 +149,7 @@ def test_a_step_is_the_matrix_form_of_the_rule(graph):
 @pytest.mark.parametrize("workers", [2, 5, 6])
 def test_exchanges_of_pairs_keep_the_sum_of_the_models(text, workers):
     """Also when gradients come in between: on small integers nothing is rounded, so the sum is exact."""
-    sums, strategy, task = {}, parse(text), Plain(size=4, pull=0.0)
+    sums, strategy, task = {}, parse(text), QuadraticTask(size=4, pull=0.0)
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
@@ -182,26 +182,26 @@ def test_a_fixed_ring_contracts_by_its_second_eigenvalue(workers):
     eigenvalue = (1 + 2 * np.cos(2 * np.pi / workers)) / 3
     angles = 2 * np.pi * np.arange(workers) / workers
     start = np.stack([np.cos(angles), np.sin(angles)], axis=1)  # its slowest eigenvectors
-    left = spread(histories(DPSGD(), Plain(size=2, pull=0.0), workers, 4, start)[0])
+    left = spread(histories(DPSGD(), QuadraticTask(size=2, pull=0.0), workers, 4, start)[0])
     np.testing.assert_allclose(left[1:] / left[:-1], eigenvalue**2, rtol=1e-12)
     assert mixing.squared_contraction(graph="ring", ranks=workers) == pytest.approx(eigenvalue**2)
     anywhere = np.random.default_rng(1).standard_normal((workers, 2))
-    left = spread(histories(DPSGD(), Plain(size=2, pull=0.0), workers, 4, anywhere)[0])
+    left = spread(histories(DPSGD(), QuadraticTask(size=2, pull=0.0), workers, 4, anywhere)[0])
     assert (left[1:] / left[:-1] <= eigenvalue**2 + 1e-12).all()
 
 
 @pytest.mark.parametrize("workers", [8, 16, 32])
 def test_a_random_ring_contracts_by_a_third_on_average(workers):
     start = np.random.default_rng(2).standard_normal((workers, 64))
-    left = spread(histories(DPSGD(graph="random_ring"), Plain(size=64, pull=0.0), workers, 3, start)[0])
-    drawn = [mixing.mixing_matrix(mixing.sources("random_ring", workers, 0, step)).T for step in range(800)]
+    left = spread(histories(DPSGD(graph="random_ring"), QuadraticTask(size=64, pull=0.0), workers, 3, start)[0])
+    drawn = [mixing.mixing_matrix(mixing.in_neighbors("random_ring", workers, 0, step)).T for step in range(800)]
     np.testing.assert_allclose(left[3], spread(drawn[2] @ drawn[1] @ drawn[0] @ start), rtol=1e-9)
     expected = 1 / 3 - 2 / (3 * (workers - 1))
     assert np.mean([spread(matrix @ start) for matrix in drawn]) / left[0] == pytest.approx(expected, rel=0.02)
     assert mixing.squared_contraction(graph="random_ring", ranks=workers) == pytest.approx(expected)
 
 
-def test_the_gap_is_told_for_the_number_of_workers_at_hand():
+def test_cost_notes_report_spectral_gap():
     for text, words in (
         ("dpsgd", "spectral gap 0.05075 for 16"),
         ("dpsgd:graph=random_ring", "on average 0.2889"),
@@ -209,11 +209,11 @@ def test_the_gap_is_told_for_the_number_of_workers_at_hand():
         ("dpsgd:hierarchical=true", "spectral gap 1 for 2 learner(s)"),
     ):
         cluster = NODES_OF_8 if "hier" in text else CLUSTER
-        cost = parse(text).cost(task_workload(Golden()), Placement(cluster, 16), 32)
+        cost = parse(text).cost(task_workload(IntegerGradTask()), Placement(cluster, 16), 32)
         assert any(words in note for note in cost.notes), cost.notes
 
 
-# 4. AD-PSGD waits for nobody
+# 4. AD-PSGD does not block
 
 
 def slow(node, **override):
@@ -225,20 +225,20 @@ def slow(node, **override):
     ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:steps_per_average=1,averages_per_step=1"],
 )
 @pytest.mark.parametrize("workers", [2, 3, 6, 7])
-def test_random_delays_on_every_learner_never_lock(text, workers):
+def test_random_delays_do_not_deadlock(text, workers):
     stumbling = slow("all", jitter=0.5, straggler=Straggler(probability=0.2, factor=20))
-    main = Training(strategy=parse(text), task=Curve(), steps=15, batch=14)
-    record = SimulatedEngine(Constant(20e-6)).run(main, stumbling, workers=workers, seed=workers)
+    main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=15, batch=14)
+    record = SimulatedEngine(ConstantCompute(20e-6)).run(main, stumbling, workers=workers, seed=workers)
     assert [len(result["losses"]) for result in record.results] == [15] * workers
     assert sum(log.counts.get("exchanges", 0) for log in record.logs) > workers
 
 
-def test_one_slow_learner_slows_nobody_else():
+def test_straggler_does_not_slow_other_workers():
     workers, steps, ends = 8, 12, {}
     for text in ("dpsgd", "adpsgd"):
         for cluster in (CLUSTER, slow("node-3", speed=0.1)):
-            main = Training(strategy=parse(text), task=Curve(), steps=steps, batch=workers)
-            record = SimulatedEngine(Constant(20e-6)).run(main, cluster, workers=workers)
+            main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=steps, batch=workers)
+            record = SimulatedEngine(ConstantCompute(20e-6)).run(main, cluster, workers=workers)
             ends.setdefault(text, []).append([log.steps[-1].end for log in record.logs])
     equal, unequal = (np.array(times) for times in ends["adpsgd"])
     rates = [(steps / times).sum() for times in (equal, unequal)]
@@ -246,12 +246,12 @@ def test_one_slow_learner_slows_nobody_else():
     np.testing.assert_allclose(np.delete(unequal, 3), np.delete(equal, 3), rtol=0.02)
     assert rates[1] > rates[0] * (1 - 1 / workers)
     equal, unequal = (np.array(times) for times in ends["dpsgd"])
-    assert unequal.min() > 5 * equal.max()  # a delay has reached everybody
+    assert unequal.min() > 5 * equal.max()  # the delay has reached all workers
 
 
-def test_the_gradient_is_taken_at_the_model_read_and_applied_to_the_present_one():
+def test_gradient_uses_snapshot_and_applies_to_current_model():
     """An exchange ends while gradients are computed: x <- (x_0 + x_1)/2 - lr * g(x as it was read)."""
-    task, found = Plain(size=1), {}
+    task, found = QuadraticTask(size=1), {}
 
     def main(ctx):
         worker = ADPSGD(averages_per_step=1).bind(ctx, task)
@@ -264,7 +264,7 @@ def test_the_gradient_is_taken_at_the_model_read_and_applied_to_the_present_one(
         worker.finish()
         worker.close()
 
-    record = SimulatedEngine(Constant(100e-6)).run(main, CLUSTER, workers=2)
+    record = SimulatedEngine(ConstantCompute(100e-6)).run(main, CLUSTER, workers=2)
     assert record.logs[0].counts["exchanges"] == 1
     for after, target in found.values():
         assert after == pytest.approx((0 + 8) / 2 - RATE * (1 - target))  # all have read 1 at the start
@@ -273,8 +273,8 @@ def test_the_gradient_is_taken_at_the_model_read_and_applied_to_the_present_one(
 # 5. Delay by one
 
 
-def test_delay_by_one_spreads_as_far_as_the_last_gradients():
-    models, gradients = histories(DPSGD(graph="uniform"), Plain(), 5, 6)
+def test_delay_by_one_model_spread_follows_last_gradients():
+    models, gradients = histories(DPSGD(graph="uniform"), QuadraticTask(), 5, 6)
     np.testing.assert_allclose(spread(models)[1:], RATE**2 * spread(gradients), rtol=1e-9)
 
 
@@ -287,10 +287,10 @@ def test_delay_by_one_takes_the_longer_of_computing_and_averaging(rate):
             )
         }
     )
-    main = Training(strategy=DPSGD(graph="uniform"), task=Curve(), steps=4, batch=4)
-    engine = SimulatedEngine(Constant(20e-6))
+    main = Trainer(strategy=DPSGD(graph="uniform"), task=CurveFitTask(), steps=4, batch=4)
+    engine = SimulatedEngine(ConstantCompute(20e-6))
     record = engine.run(main, cluster, workers=4)
-    alone = engine.run(Training(strategy=parse("single"), task=Curve(), steps=4, batch=1), cluster, workers=1)
+    alone = engine.run(Trainer(strategy=parse("single"), task=CurveFitTask(), steps=4, batch=1), cluster, workers=1)
     times = [log.steps[-1].end - log.steps[-1].begin for log in (record.logs[0], alone.logs[0])]
     averaging = [op for op in record.logs[0].ops if op.kind == "all_reduce"][2]
     whole = averaging.done - averaging.posted
@@ -301,14 +301,14 @@ def test_delay_by_one_takes_the_longer_of_computing_and_averaging(rate):
 
 
 def test_the_consensus_distance_is_traced():
-    main = Training(strategy=DPSGD(consensus_every=2), task=Curve(), steps=6, batch=10)
+    main = Trainer(strategy=DPSGD(consensus_every=2), task=CurveFitTask(), steps=6, batch=10)
     record = SIMULATED.run(main, CLUSTER, workers=5)
     for log in record.logs:
         traced = ["consensus_distance" in mark.values for mark in log.steps]
         assert traced == [False, True] * 3
     assert all(mark.values["consensus_distance"] > 0 for mark in record.logs[0].steps[1::2])
-    models, _ = histories(DPSGD(consensus_every=2), Plain(), 3, 4)
-    main = Training(strategy=DPSGD(consensus_every=2), task=Plain(), steps=4, batch=3)
+    models, _ = histories(DPSGD(consensus_every=2), QuadraticTask(), 3, 4)
+    main = Trainer(strategy=DPSGD(consensus_every=2), task=QuadraticTask(), steps=4, batch=3)
     logs = SIMULATED.run(main, CLUSTER, workers=3).logs
     for step in (1, 3):
         distances = [log.steps[step].values["consensus_distance"] for log in logs]
@@ -320,7 +320,7 @@ def test_the_consensus_distance_is_traced():
 
 
 class Linear(Digits):
-    """Softmax regression on the pixels: cheap enough for many learners."""
+    """Softmax regression on the pixels, which is cheap enough for many workers."""
 
     def model(self, seed):
         with torch.random.fork_rng(devices=[]):
@@ -331,11 +331,11 @@ class Linear(Digits):
         return torch.optim.SGD(params, lr=2.0)
 
 
-def test_at_32_learners_a_random_ring_learns_no_worse_than_a_fixed_one():
-    """At equal steps and bytes, by the learners' own losses; the mean of all models hides how far they are apart."""
+def test_random_ring_beats_fixed_ring_at_32_workers():
+    """Compare the workers' own losses at equal steps and bytes; the mean model would hide their spread."""
     found = {}
     for graph in ("ring", "random_ring"):
-        main = Training(strategy=DPSGD(graph=graph), task=Linear(), steps=24, batch=256)
+        main = Trainer(strategy=DPSGD(graph=graph), task=Linear(), steps=24, batch=256)
         record = SIMULATED.run(main, CLUSTER, workers=32)
         losses = np.array([result["losses"] for result in record.results])[:, -4:].mean()
         found[graph] = losses, sum(op.nbytes for log in record.logs for op in log.ops)
@@ -349,9 +349,9 @@ def test_at_32_learners_a_random_ring_learns_no_worse_than_a_fixed_one():
 @pytest.mark.parametrize("text", ["adpsgd", "adpsgd:graph=ring,averages_per_step=1"])
 @pytest.mark.parametrize("workers", [2, 3, 6])
 def test_an_exchange_sends_the_model_once_each_way(text, workers):
-    engine = SimulatedEngine(Constant(20e-6))
-    task = Golden()
-    record = engine.run(Steps(parse(text), task, steps=8, batch=8), CLUSTER, workers=workers)
+    engine = SimulatedEngine(ConstantCompute(20e-6))
+    task = IntegerGradTask()
+    record = engine.run(StepRunner(parse(text), task, steps=8, batch=8), CLUSTER, workers=workers)
     sends = [(log.rank, op) for log in record.logs for op in log.ops if op.lane == "averaging" and op.kind == "send"]
     exchanges = [log.counts.get("exchanges", 0) for log in record.logs]
     assert {op.nbytes for _, op in sends} == {31 * 4}
@@ -359,18 +359,20 @@ def test_an_exchange_sends_the_model_once_each_way(text, workers):
     assert len(sends) == 2 * sum(exchanges) > 0
 
 
-def test_the_time_of_an_exchange_and_of_a_step():
+def test_exchange_time_matches_formula_and_simulation():
     place, workload = Placement(CLUSTER, 2), task_workload(Digits())
     nbytes = workload.gradient_bytes
     assert exchange_time(place, [0, 1], nbytes) == pytest.approx(2 * 50e-6 + 2 * nbytes / 1.25e9)
-    record = SIMULATED.run(Steps(ADPSGD(steps_per_average=1, averages_per_step=1), Digits(), 6, 8), CLUSTER, workers=2)
+    record = SIMULATED.run(
+        StepRunner(ADPSGD(steps_per_average=1, averages_per_step=1), Digits(), 6, 8), CLUSTER, workers=2
+    )
     marks = record.logs[0].steps
     closed = exchange_time(place, [0, 1], nbytes)
     assert (marks[-1].end - marks[1].end) / 4 == pytest.approx(closed, rel=1e-6)
 
 
-def test_the_time_of_an_exchange_is_the_mean_over_who_asks_whom():
-    """Nine workers on two nodes: four in the first ask four others in it, and the ninth asks them from the second."""
+def test_exchange_time_is_averaged_over_pairs():
+    """Nine workers on two nodes: four active workers share a node with the passive ones, one does not."""
     place, nbytes = Placement(NODES_OF_8, 9), 1 << 20
     inside = exchange_time(place, [0, 1], nbytes)
     between = exchange_time(place, [8, 1], nbytes)
@@ -383,11 +385,11 @@ def test_the_time_of_an_exchange_is_the_mean_over_who_asks_whom():
 @pytest.mark.parametrize(
     "text", ["dpsgd", "dpsgd:order=adapt_then_combine", "dpsgd:graph=exponential", "dpsgd:graph=uniform"]
 )
-def test_closed_forms_of_a_step_are_the_simulated_times(text):
+def test_cost_model_matches_simulation(text):
     strategy, workload = parse(text), task_workload(Digits())
-    engine = SimulatedEngine(Constant(1e-6))
-    record = engine.run(Training(strategy=strategy, task=Digits(), steps=4, batch=16), CLUSTER, workers=8)
-    cost = strategy.cost(workload, Placement(CLUSTER, 8), 16, Constant(1e-6))
+    engine = SimulatedEngine(ConstantCompute(1e-6))
+    record = engine.run(Trainer(strategy=strategy, task=Digits(), steps=4, batch=16), CLUSTER, workers=8)
+    cost = strategy.cost(workload, Placement(CLUSTER, 8), 16, ConstantCompute(1e-6))
     marks = record.logs[0].steps
     assert cost.step_time == pytest.approx((marks[-1].end - marks[0].end) / 3, rel=0.03)
 
@@ -396,23 +398,25 @@ def test_closed_forms_of_a_step_are_the_simulated_times(text):
 
 
 @pytest.mark.parametrize("text", ["dpsgd:hierarchical=true", "dpsgd:hierarchical=true,order=adapt_then_combine"])
-def test_a_node_is_one_learner(text):
-    """All in one node: gradients are summed, nobody is left to average with, so it is the loop with the whole batch."""
-    record = SIMULATED.run(Steps(parse(text), Golden(), steps=4, batch=8), NODES_OF_8, workers=4)
+def test_hierarchical_dpsgd_on_one_node_equals_plain_loop(text):
+    """Gradients are all-reduced within the node, and there is no other node to average with."""
+    record = SIMULATED.run(StepRunner(parse(text), IntegerGradTask(), steps=4, batch=8), NODES_OF_8, workers=4)
     for result in record.results:
-        assert all(map(torch.equal, result["weights"], plain_loop(Golden(), steps=4, batch=8)))
+        assert all(map(torch.equal, result["weights"], plain_loop(IntegerGradTask(), steps=4, batch=8)))
 
 
-def test_a_node_is_one_asynchronous_learner():
-    record = SIMULATED.run(Steps(ADPSGD(hierarchical=True), Golden(), steps=4, batch=8), NODES_OF_8, workers=4)
+def test_hierarchical_adpsgd_on_one_node_equals_plain_loop():
+    record = SIMULATED.run(
+        StepRunner(ADPSGD(hierarchical=True), IntegerGradTask(), steps=4, batch=8), NODES_OF_8, workers=4
+    )
     for result in record.results:
-        assert all(map(torch.equal, result["weights"], plain_loop(Golden(), steps=4, batch=8)))
+        assert all(map(torch.equal, result["weights"], plain_loop(IntegerGradTask(), steps=4, batch=8)))
 
 
 @pytest.mark.parametrize("text", ["dpsgd:hierarchical=true", "adpsgd:hierarchical=true,averages_per_step=1"])
-def test_members_of_a_node_share_a_model_and_only_leaders_use_the_wires_between(text):
+def test_node_shares_model_and_only_leaders_use_inter_node_links(text):
     models = {}
-    task, strategy = Plain(), parse(text)
+    task, strategy = QuadraticTask(), parse(text)
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
@@ -423,7 +427,7 @@ def test_members_of_a_node_share_a_model_and_only_leaders_use_the_wires_between(
         worker.finish()
         worker.close()
 
-    record = SimulatedEngine(Constant(20e-6)).run(main, NODES_OF_8, workers=20)
+    record = SimulatedEngine(ConstantCompute(20e-6)).run(main, NODES_OF_8, workers=20)
     nodes = Placement(NODES_OF_8, 20).nodes
     for rank in range(20):
         assert torch.equal(models[rank], models[nodes.index(nodes[rank])])
@@ -433,38 +437,38 @@ def test_members_of_a_node_share_a_model_and_only_leaders_use_the_wires_between(
 
 
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_hierarchical_traffic_is_that_of_the_cost(graph):
-    strategy, task = DPSGD(graph=graph, hierarchical=True), Golden()
-    record = SIMULATED.run(Steps(strategy, task, steps=2, batch=16), NODES_OF_8, workers=12)
+def test_hierarchical_traffic_matches_cost_model(graph):
+    strategy, task = DPSGD(graph=graph, hierarchical=True), IntegerGradTask()
+    record = SIMULATED.run(StepRunner(strategy, task, steps=2, batch=16), NODES_OF_8, workers=12)
     cost = strategy.cost(task_workload(task), Placement(NODES_OF_8, 12), 16)
     for log, sent in zip(record.logs, cost.sent, strict=True):
         ops = [op for op in log.ops if log.steps[0].begin <= op.posted < log.steps[-1].end]
         assert (sum(op.nbytes for op in ops) / 2, sum(op.messages for op in ops) / 2) == (sent.nbytes, sent.messages)
 
 
-# What remains of the suite's checks
+# Remaining conformance checks
 
 
 @pytest.mark.parametrize("text", ["dpsgd", "dpsgd:graph=uniform", "adpsgd", "adpsgd:steps_per_average=1"])
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_unused_frozen_and_tied_parameters(text, workers):
     """The gradients of this task do not depend on the model, so the mean of all models is that of one process."""
-    results = train(SIMULATED, parse(text), Golden(awkward=True), workers)
+    results = train(SIMULATED, parse(text), IntegerGradTask(awkward=True), workers)
     for result in results:
-        torch.testing.assert_close(result["weights"], plain_loop(Golden(awkward=True), steps=4, batch=8))
+        torch.testing.assert_close(result["weights"], plain_loop(IntegerGradTask(awkward=True), steps=4, batch=8))
 
 
 @pytest.mark.parametrize(
     "text", ["dpsgd", "dpsgd:graph=uniform,hierarchical=true", "adpsgd", "adpsgd:steps_per_average=1"]
 )
-def test_a_loss_that_is_not_finite_ends_the_run(text):
-    main = Training(strategy=parse(text), task=Exploding(rank=1, step=2), steps=5, batch=6)
-    with pytest.raises(NotFinite, match="worker 1 became inf in step 2"):
-        SimulatedEngine(Constant(20e-6)).run(main, CLUSTER, workers=3)
+def test_nonfinite_loss_raises(text):
+    main = Trainer(strategy=parse(text), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6)
+    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
+        SimulatedEngine(ConstantCompute(20e-6)).run(main, CLUSTER, workers=3)
 
 
 def test_statistics_in_buffers_are_averaged_at_the_end():
-    class Counting(Curve):
+    class Counting(CurveFitTask):
         def model(self, seed):
             model = super().model(seed)
             model.append(nn.BatchNorm1d(2))
@@ -494,39 +498,39 @@ def test_statistics_in_buffers_are_averaged_at_the_end():
     ("text", "workers"),
     [("adpsgd", 2), ("adpsgd", 5), ("adpsgd:graph=ring,steps_per_average=1", 3), ("adpsgd:averages_per_step=1", 5)],
 )
-def test_a_run_saved_between_exchanges_goes_on_bit_for_bit(text, workers, tmp_path):
-    """Computing takes time, so that lanes are in an exchange, at another place each time, when the run is saved."""
-    how = {"workers": workers, "task": Noisy(), "engine": SimulatedEngine(Constant(20e-6))}
+def test_resume_between_exchanges_is_exact(text, workers, tmp_path):
+    """Compute takes time, so each checkpoint catches the background exchange at a different point."""
+    how = {"workers": workers, "task": DropoutTask(), "engine": SimulatedEngine(ConstantCompute(20e-6))}
     whole = train_saved(text, tmp_path / "whole", 8, **how)
     averaged = [op.posted for log in whole.logs for op in log.ops if op.lane == "averaging" and op.kind == "send"]
     for ended in (3, 5, 7):
         folder = tmp_path / str(ended)
         train_saved(text, folder, ended, **how)
-        resumed = train_saved(text, folder, 8, **how, resume=latest(folder))
+        resumed = train_saved(text, folder, 8, **how, resume=latest_checkpoint(folder))
         assert min(averaged) < whole.logs[0].steps[ended - 1].begin < max(averaged)
         assert history(resumed) == history(whole)
 
 
-def test_what_cannot_be_is_refused():
+def test_invalid_options_and_mixed_dtypes_raise():
     for text in ("dpsgd:graph=torus", "dpsgd:consensus_every=-1", "adpsgd:averages_per_step=0", "adpsgd:graph=uniform"):
         with pytest.raises(StrategyError):
             parse(text)
 
-    class Mixed(Curve):
+    class Mixed(CurveFitTask):
         def model(self, seed):
             model = super().model(seed)
             model[2].double()
             return model
 
     with pytest.raises(StrategyError, match="one data type"):
-        run(SIMULATED, Steps(ADPSGD(), Mixed(), 1, 4), 2)
+        run(SIMULATED, StepRunner(ADPSGD(), Mixed(), 1, 4), 2)
 
 
 # Real processes
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mortal(Digits):
+class CrashingDigits(Digits):
     """Digits, on which some workers' processes are killed in some step."""
 
     victims: tuple[int, ...] = (2,)
@@ -534,10 +538,10 @@ class Mortal(Digits):
 
     def batches(self, rank, num_workers, batch, seed):
         batches = super().batches(rank, num_workers, batch, seed)
-        return Killing(batches, self.step) if rank in self.victims else batches
+        return CrashingBatches(batches, self.step) if rank in self.victims else batches
 
 
-class Killing:
+class CrashingBatches:
     def __init__(self, batches, step):
         self._batches, self._left = batches, step
 
@@ -551,7 +555,7 @@ class Killing:
 @pytest.mark.multi
 @pytest.mark.parametrize(("text", "victim"), [("adpsgd", 1), ("adpsgd:graph=ring,steps_per_average=1", 0)])
 def test_a_dead_peer_does_not_stop_the_others(text, victim):
-    main = Training(strategy=parse(text), task=Mortal(victims=(victim,)), steps=30, batch=64)
+    main = Trainer(strategy=parse(text), task=CrashingDigits(victims=(victim,)), steps=30, batch=64)
     record = real_engine().run(main, load_cluster("local"), workers=4)
     assert list(record.lost) == [victim] and "SIGKILL" in record.lost[victim]
     assert record.results[victim] is None
@@ -561,15 +565,15 @@ def test_a_dead_peer_does_not_stop_the_others(text, victim):
 
 
 @pytest.mark.multi
-def test_workers_of_unlike_speed_end_cleanly():
-    main = Training(strategy=ADPSGD(), task=Uneven(), steps=10, batch=32)
+def test_workers_of_different_speed_exit_cleanly():
+    main = Trainer(strategy=ADPSGD(), task=StragglerDigits(), steps=10, batch=32)
     record = real_engine().run(main, load_cluster("local"), workers=3)
     assert [len(result["losses"]) for result in record.results] == [10] * 3
     assert record.logs[0].counts["exchanges"] + record.logs[2].counts["exchanges"] > 0
 
 
-class Uneven(Digits):
-    """The last worker takes its time."""
+class StragglerDigits(Digits):
+    """Digits on which the last worker is slow."""
 
     def batches(self, rank, num_workers, batch, seed):
         import time

@@ -1,20 +1,20 @@
-"""What must hold of GossipFL and SAPS-PSGD (arXiv 2002.09692): its sums, its bytes, and the pairs that it finds."""
+"""Tests of GossipFL and SAPS-PSGD (arXiv 2002.09692): averaging, traffic and peer selection."""
 
 import networkx
 import numpy as np
 import pytest
 import torch
 
-from geartrain.analysis.studies.peer_links import slowest_rate
+from geartrain.analysis.studies.peer_links import slowest_pair_bandwidth
 from geartrain.distributed.averaging.mixing import pair_matrix, squared_contraction
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import parse_cluster
 from geartrain.perf.step_cost import Traffic
 from geartrain.strategies import parse
-from geartrain.strategies.decentralized.gossipfl.peer_selection import Peers, exchange_times, fast_pairs
+from geartrain.strategies.decentralized.gossipfl.peer_selection import PeerSelector, fast_pairs, measure_exchange_times
 from tests.conformance.cases import real_engine
-from tests.conformance.harness import Steps, run, sent_per_step
-from tests.conformance.tasks import Curve
+from tests.conformance.harness import StepRunner, run, sent_per_step
+from tests.conformance.tasks import CurveFitTask
 from tests.strategies.quadratic import Quadratic, history
 
 FOUR = Quadratic(weights=(0.25,) * 4)
@@ -33,7 +33,7 @@ intra_node = { bandwidth = "80 Gbit/s", latency = "3 us" }
 """
 
 
-def test_1_two_workers_that_exchange_everything_are_dpsgd_and_synchronous():
+def test_two_dense_workers_equal_dpsgd_and_synchronous():
     late, dpsgd, ours, synchronous = (
         history(text, Quadratic(), 6).x[0]
         for text in ("gossipfl:density=1.0,order=combine_then_adapt", "dpsgd", "gossipfl:density=1.0", "synchronous")
@@ -44,7 +44,7 @@ def test_1_two_workers_that_exchange_everything_are_dpsgd_and_synchronous():
 
 
 @pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
-def test_2_the_mean_of_all_models_moves_as_if_all_were_averaged(order):
+def test_mean_model_follows_mean_gradient(order):
     run = history(f"gossipfl:density=0.34,order={order}", FOUR, 8)
     for t in range(8):
         expected = run.mean(t) - FOUR.rate * run.mean_gradient(t)
@@ -52,22 +52,22 @@ def test_2_the_mean_of_all_models_moves_as_if_all_were_averaged(order):
     assert all(torch.equal(end, run.end[0]) for end in run.end)
 
 
-def test_2_and_3_peers_agree_to_the_bit_at_one_place_of_three_the_same_on_all_workers():
+def test_all_pairs_average_the_same_indices():
     run = history("gossipfl:density=0.34", FOUR, 8)
     for t in range(1, 9):
         different = [len({float(x[t][place]) for x in run.x}) for place in range(3)]
         assert sorted(different) == [2, 4, 4]
 
 
-def test_3_bytes_and_messages():
-    record = run(SimulatedEngine(), Steps(parse("gossipfl:density=0.25"), Curve(), 4, 8), 4)
+def test_each_step_sends_one_sparse_message():
+    record = run(SimulatedEngine(), StepRunner(parse("gossipfl:density=0.25"), CurveFitTask(), 4, 8), 4)
     assert sent_per_step(record, 4) == [Traffic(nbytes=4 * 44 // 4, messages=1)] * 4
 
 
 @pytest.mark.parametrize("density", [1.0, 0.25])
-def test_4_models_agree_as_fast_as_by_random_matchings(density):
-    """What is left of their squared distances in a step: all that was not exchanged, and some of the rest."""
-    peers = Peers(np.ones((8, 8), dtype=bool), window=20, seed=0)
+def test_consensus_rate_matches_random_matchings(density):
+    """A step shrinks the squared distance only in the exchanged coordinates."""
+    peers = PeerSelector(np.ones((8, 8), dtype=bool), window=20, seed=0)
     draws = np.random.default_rng(0)
     x, left = draws.normal(size=(8, 64)), []
     x -= x.mean(0)
@@ -80,8 +80,8 @@ def test_4_models_agree_as_fast_as_by_random_matchings(density):
 
 
 @pytest.mark.parametrize("size", [8, 7])
-def test_5_pairs_are_matchings_that_connect_all_workers(size):
-    peers = Peers(fast_pairs(1 / bandwidths(size, 0), 0.3), window=5, seed=1)
+def test_pairs_are_matchings_that_connect_all_workers(size):
+    peers = PeerSelector(fast_pairs(1 / bandwidths(size, 0), 0.3), window=5, seed=1)
     steps = [peers.pairs(step) for step in range(60)]
     for pairs in steps:
         assert len(pairs) == size // 2 and len({worker for pair in pairs for worker in pair}) == 2 * len(pairs)
@@ -105,15 +105,15 @@ def bandwidths(size, seed):
         ({"pairs": "fast", "back": 10}, 3.29),
     ],
 )
-def test_6_the_slowest_wire_of_a_step_is_faster_than_by_chance_and_on_a_ring(asked, expected):
+def test_bottleneck_bandwidth_beats_random_and_ring(asked, expected):
     """Fourteen workers; `validation/gossipfl.toml` has the others. A mean over drawn networks."""
-    assert slowest_rate(**asked) == pytest.approx(expected, rel=0.1)
+    assert slowest_pair_bandwidth(**asked) == pytest.approx(expected, rel=0.1)
 
 
 @pytest.mark.multi
-def test_real_processes_give_the_weights_of_simulated_ones():
+def test_real_run_matches_simulation():
     """Two of them: the mean of three models at the end depends on the order in which a backend adds."""
-    main = Steps(parse("gossipfl:density=0.5"), Curve(), 3, 8)
+    main = StepRunner(parse("gossipfl:density=0.5"), CurveFitTask(), 3, 8)
     real, simulated = (run(engine, main, 2).results for engine in (real_engine(), SimulatedEngine()))
     for mine, theirs in zip(real, simulated, strict=True):
         assert all(map(torch.equal, mine["weights"], theirs["weights"]))
@@ -121,7 +121,7 @@ def test_real_processes_give_the_weights_of_simulated_ones():
 
 def test_times_are_measured_between_all_pairs():
     def main(ctx):
-        return exchange_times(ctx, torch.zeros(1000))
+        return measure_exchange_times(ctx, torch.zeros(1000))
 
     times = SimulatedEngine().run(main, parse_cluster(TWO_NODES), workers=4).results
     assert all(np.array_equal(one, times[0]) for one in times)

@@ -1,4 +1,4 @@
-"""What must hold of PC-ASGD (arXiv 2208.13154): predicting and leaving out what is late. See docs/strategies.md."""
+"""Tests of PC-ASGD (arXiv 2208.13154): predicting and omitting stale models."""
 
 from itertools import product
 
@@ -10,23 +10,23 @@ import geartrain
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute import Constant
+from geartrain.perf.compute.compute import ConstantCompute
 from geartrain.strategies import parse
-from geartrain.strategies.decentralized.pc_asgd import predict, stale_models
+from geartrain.strategies.decentralized.pc_asgd import predict_model, stale_models
 from tests.conformance.cases import SIMULATED, real_engine
-from tests.conformance.harness import Steps, run
-from tests.conformance.tasks import Curve, Golden
+from tests.conformance.harness import StepRunner, run
+from tests.conformance.tasks import CurveFitTask, IntegerGradTask
 from tests.strategies.quadratic import Quadratic, history
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
 FOUR = Quadratic(weights=(0.25,) * 4)
 ETHERNET = load_cluster("ethernet-10g")
-CARDS = load_cluster("v100x8-25g")
-PAIRS = CARDS.model_copy(update={"nodes": (CARDS.nodes[0].model_copy(update={"devices_per_node": 2}),)})
-"""Two workers on each machine, so that on a ring every other link is late."""
+MULTI_GPU = load_cluster("v100x8-25g")
+PAIRS = MULTI_GPU.model_copy(update={"nodes": (MULTI_GPU.nodes[0].model_copy(update={"devices_per_node": 2}),)})
+"""Two workers per machine, so that every other link of a ring is delayed."""
 
 
-def elsewhere(worker):
+def remote_workers(worker):
     """Workers on the other machine."""
     return (2, 3) if worker < 2 else (0, 1)
 
@@ -38,13 +38,13 @@ def same(one, other):
 
 
 @pytest.mark.parametrize("theta", ["none", "0.0", "0.3", "1.0"])
-def test_1_without_late_neighbours_each_step_is_that_of_dpsgd(theta):
+def test_zero_delay_equals_dpsgd(theta):
     task = Quadratic(weights=(0.2,) * 5)
     assert same(history(f"pc_asgd:delay=0,theta={theta}", task, 5), history("dpsgd", task, 5))
 
 
-def written_out(run, worker, step, *, delay, theta, turn, late):
-    """The model after a step by the rule, from all models before it."""
+def reference_step(run, worker, step, *, delay, theta, turn, late):
+    """Compute a worker's next model directly from the update rule and all earlier models."""
     x, lr, others = run.x, run.task.rate, ((worker - 1) % 4, (worker + 1) % 4)
     now = x[worker][step]
     punctual = [now, *(x[k][step] for k in others if k not in late(worker))]
@@ -61,22 +61,22 @@ def written_out(run, worker, step, *, delay, theta, turn, late):
 
 
 @pytest.mark.parametrize(("delay", "theta", "turn"), [(1, 1.0, 0.0), (3, 0.25, 0.5)])
-def test_2_late_models_are_predicted_by_their_own_steps(delay, theta, turn):
+def test_stale_models_are_extrapolated_from_their_updates(delay, theta, turn):
     """With a delay of 1 and no compensation that is the neighbour's own step of SGD. All links are late here."""
     run = history(f"pc_asgd:delay={delay},theta={theta},compensation={turn}", FOUR, 7)
     for worker, step in product(range(4), range(7)):
-        rule = written_out(run, worker, step, delay=delay, theta=theta, turn=turn, late=lambda _: range(4))
+        rule = reference_step(run, worker, step, delay=delay, theta=theta, turn=turn, late=lambda _: range(4))
         torch.testing.assert_close(run.x[worker][step + 1], rule, **EXACT)
 
 
-def test_2_neighbours_on_the_same_machine_are_in_time():
+def test_same_machine_neighbours_are_not_delayed():
     run = history("pc_asgd:delay=2,theta=0.5,compensation=0.5", FOUR, 6, cluster=PAIRS)
     for worker, step in product(range(4), range(6)):
-        rule = written_out(run, worker, step, delay=2, theta=0.5, turn=0.5, late=elsewhere)
+        rule = reference_step(run, worker, step, delay=2, theta=0.5, turn=0.5, late=remote_workers)
         torch.testing.assert_close(run.x[worker][step + 1], rule, **EXACT)
 
 
-def alone(x, rate, curvature, steps):
+def sgd_trajectory(x, rate, curvature, steps):
     """SGD on half of curvature * x^2."""
     models = [torch.tensor([x], dtype=torch.float64)]
     for _ in range(steps):
@@ -84,21 +84,21 @@ def alone(x, rate, curvature, steps):
     return models
 
 
-def test_3_the_true_curvature_predicts_exactly_and_without_it_the_error_is_of_second_order():
+def test_prediction_is_exact_with_curvature_and_second_order_without():
     errors = []
     for rate in (0.02, 0.01):
-        models = alone(3.0, rate, 2.0, 5)
+        models = sgd_trajectory(3.0, rate, 2.0, 5)
         change = models[1] - models[0]
         moved = sum(x - models[0] for x in models[:5])
-        exact = predict(models[0], change, moved, 5, float(rate * 2.0 / change.square()))
+        exact = predict_model(models[0], change, moved, 5, float(rate * 2.0 / change.square()))
         torch.testing.assert_close(exact, models[5], **EXACT)
-        errors.append((predict(models[0], change, moved, 5, 0.0) - models[5]).abs().item())
+        errors.append((predict_model(models[0], change, moved, 5, 0.0) - models[5]).abs().item())
     assert 3.5 < errors[0] / errors[1] < 4.5
 
 
-def test_4_what_is_left_out_is_not_looked_at(monkeypatch):
+def test_theta_zero_ignores_stale_models(monkeypatch):
     clean = history("pc_asgd:delay=2,theta=0.0", FOUR, 5, cluster=PAIRS)
-    take = stale_models._Link.take
+    take = stale_models._PeerChannel.take
 
     def poisoned(link):
         step = take(link)
@@ -106,19 +106,19 @@ def test_4_what_is_left_out_is_not_looked_at(monkeypatch):
             step.model = [torch.full_like(flat, float("nan")) for flat in step.model]
         return step
 
-    monkeypatch.setattr(stale_models._Link, "take", poisoned)
+    monkeypatch.setattr(stale_models._PeerChannel, "take", poisoned)
     assert same(history("pc_asgd:delay=2,theta=0.0", FOUR, 5, cluster=PAIRS), clean)
     assert history("pc_asgd:delay=2,theta=0.5", FOUR, 5, cluster=PAIRS).x[0][-1].isnan().all()
 
 
 @pytest.mark.parametrize("theta", ["none", "0.5", "1.0"])
-def test_5_models_that_agree_stay_where_they_are(theta):
+def test_equal_models_are_a_fixed_point(theta):
     run = history(f"pc_asgd:delay=2,theta={theta}", Quadratic(weights=(0.25,) * 4, rate=0.0), 6, cluster=PAIRS)
     torch.testing.assert_close(run.x[3][-1], run.x[0][0], rtol=0, atol=1e-15)
 
 
-def test_6_and_7_prediction_helps_more_the_later_models_are_and_a_blend_helps_most():
-    """How far noisy steps leave four workers from the optimum, every other link late. Networks: see the docs."""
+def test_prediction_helps_with_delay_and_blend_is_best():
+    """Measure four noisy workers' distance from the optimum, with every other link delayed."""
     task = Quadratic(weights=(0.25,) * 4, rate=0.05)
     settings = {"as they came": "theta=1.0,compensation=none", "predicted": "theta=1.0", "blend": "theta=0.5"}
 
@@ -138,7 +138,7 @@ def test_the_better_candidate_is_taken():
     for worker, step in product(range(4), range(2, 12)):
         ways = []
         for theta in (0.0, 1.0):
-            rule = written_out(run, worker, step, delay=2, theta=theta, turn=0.0, late=elsewhere)
+            rule = reference_step(run, worker, step, delay=2, theta=theta, turn=0.0, late=remote_workers)
             way = rule - run.x[worker][step]
             ways.append((-(way @ run.gradient(worker, step)) / way.norm(), theta, rule))
         _, theta, best = max(ways, key=lambda one: one[:2])
@@ -157,7 +157,7 @@ FAR = ETHERNET.model_copy(
 
 
 def seconds(text, steps=30):
-    """Of a run in which a step computes for 1 ms and a message travels for 4."""
+    """Return the duration of a run with 1 ms of compute per step and 4 ms of latency."""
 
     def main(ctx):
         worker = parse(text).bind(ctx, FOUR)
@@ -170,19 +170,19 @@ def seconds(text, steps=30):
         worker.close()
         return now
 
-    return max(SimulatedEngine(Constant(0.0)).run(main, FAR, workers=4).results)
+    return max(SimulatedEngine(ConstantCompute(0.0)).run(main, FAR, workers=4).results)
 
 
-def test_delays_are_found_out_and_not_waited_for():
+def test_adaptive_delay_hides_latency():
     assert seconds("pc_asgd:delay=0") > 30 * 0.004
     assert seconds("pc_asgd") < 30 * 0.001 + 0.02
     assert seconds("pc_asgd:delay=6") < 30 * 0.001 + 0.001
 
 
 @pytest.mark.parametrize(("settings", "sent"), [("delay=0", 1), ("delay=2", 2), ("delay=2,theta=0.0", 1)])
-def test_bytes_are_a_model_for_each_neighbour_and_its_change_where_it_may_be_late(settings, sent):
-    record = run(SIMULATED, Steps(parse(f"pc_asgd:{settings}"), Golden(), 4, 8), 4)
-    size = sum(parameter.nbytes for parameter in Golden().model(0).parameters())
+def test_traffic_is_model_plus_update_for_delayed_neighbours(settings, sent):
+    record = run(SIMULATED, StepRunner(parse(f"pc_asgd:{settings}"), IntegerGradTask(), 4, 8), 4)
+    size = sum(parameter.nbytes for parameter in IntegerGradTask().model(0).parameters())
     for log in record.logs:  # after the last step all models are averaged, which is no message
         messages = [op.nbytes for op in log.ops if op.kind == "send"]
         assert messages == [size] * (4 * 2 * sent)
@@ -190,8 +190,11 @@ def test_bytes_are_a_model_for_each_neighbour_and_its_change_where_it_may_be_lat
 
 @pytest.mark.multi
 def test_real_processes_train():
-    """In time: as simulated, to the bit. With delays that are found out: to one model at the end."""
-    exact, free = Steps(parse("pc_asgd:delay=0"), Curve(), 4, 9), Steps(parse("pc_asgd"), Curve(), 40, 60)
+    """Without delay, losses equal the simulated ones. With adaptive delays, the final models agree."""
+    exact, free = (
+        StepRunner(parse("pc_asgd:delay=0"), CurveFitTask(), 4, 9),
+        StepRunner(parse("pc_asgd"), CurveFitTask(), 40, 60),
+    )
     real, simulated = run(real_engine(), exact, 3).results, run(SIMULATED, exact, 3).results
     assert [one["losses"] for one in real] == [one["losses"] for one in simulated]
     first, *others = results = run(real_engine(), free, 3).results
@@ -201,7 +204,7 @@ def test_real_processes_train():
 
 
 def attached(ctx):
-    """A loop of a user's own."""
+    """Train with `attach` and return the weights."""
     torch.manual_seed(0)
     model = nn.Linear(6, 4).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -214,12 +217,12 @@ def attached(ctx):
     return [parameter.detach().clone() for parameter in model.parameters()]
 
 
-def test_in_a_loop_of_ones_own_all_have_one_model_at_the_end():
+def test_attached_workers_end_with_same_model():
     first, *others = SIMULATED.run(attached, ETHERNET, workers=3).results
     assert all(parameter.isfinite().all() for parameter in first)
     assert all(map(torch.equal, first * len(others), [parameter for other in others for parameter in other]))
 
 
-def test_a_delay_between_machines_needs_two():
+def test_delay_on_single_machine_raises():
     with pytest.raises(StrategyError, match="share one"):
         SIMULATED.run(attached, PAIRS, workers=2)

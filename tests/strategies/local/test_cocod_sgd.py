@@ -1,4 +1,4 @@
-"""What must hold of CoCoD-SGD (IJCAI 2019, arXiv 1906.12043): its identities, its times, and how it learns."""
+"""Tests of CoCoD-SGD (IJCAI 2019, arXiv 1906.12043): identities, timing and convergence."""
 
 import pytest
 import torch
@@ -11,20 +11,20 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
 from geartrain.perf.step_cost import Traffic
 from geartrain.strategies import parse
-from geartrain.strategies.local.cocod_sgd.batch_balance import proportional
-from geartrain.training.trainer import Training
-from tests.conformance.harness import Steps, sent_per_step
-from tests.conformance.tasks import Curve
+from geartrain.strategies.local.cocod_sgd.batch_balance import split_proportionally
+from geartrain.training.trainer import Trainer
+from tests.conformance.harness import StepRunner, sent_per_step
+from tests.conformance.tasks import CurveFitTask
 from tests.strategies.non_iid import SortedDigits, train
-from tests.strategies.quadratic import Quadratic, history, plain
-from tests.strategies.rounds import BATCH, cluster, round_time, step, waits, workload
+from tests.strategies.quadratic import Quadratic, history, plain_trajectory
+from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, wait_times, workload
 
 UNEQUAL = Quadratic(weights=(1 / 6, 2 / 6, 3 / 6))
 EXACT = {"rtol": 1e-13, "atol": 1e-13}
 
 
 @pytest.mark.parametrize(("period", "task"), [(4, UNEQUAL), (1, UNEQUAL), (3, Quadratic())])
-def test_1_a_model_is_the_average_of_up_to_two_periods_ago_and_its_own_steps(period, task):
+def test_model_is_earlier_average_plus_local_steps(period, task):
     run = history(f"cocod_sgd:period={period}", task, 4 * period + 2)
     for t in range(period, 4 * period + 2):
         since = (t // period - 1) * period
@@ -33,7 +33,7 @@ def test_1_a_model_is_the_average_of_up_to_two_periods_ago_and_its_own_steps(per
             torch.testing.assert_close(x[t], run.mean(since) - task.rate * own, **EXACT)
 
 
-def test_2_the_weighted_mean_follows_sgd_with_no_step_lost():
+def test_weighted_mean_model_follows_sgd():
     run = history("cocod_sgd:period=4", UNEQUAL, 18)
     for t in range(18):
         torch.testing.assert_close(run.mean(t + 1), run.mean(t) - UNEQUAL.rate * run.mean_gradient(t), **EXACT)
@@ -41,7 +41,7 @@ def test_2_the_weighted_mean_follows_sgd_with_no_step_lost():
     torch.testing.assert_close(run.end[0], run.mean(18), **EXACT)
 
 
-def test_3_period_1_averages_a_step_late_and_is_not_synchronous():
+def test_period_one_averages_with_one_step_delay():
     run, synchronous = history("cocod_sgd:period=1", UNEQUAL, 6), history("synchronous", UNEQUAL, 6)
     for t in range(1, 7):
         for worker, x in enumerate(run.x):
@@ -50,30 +50,30 @@ def test_3_period_1_averages_a_step_late_and_is_not_synchronous():
     assert not torch.allclose(run.x[0][6], synchronous.x[0][6], atol=1e-3)
 
 
-def test_4_one_worker_is_plain_sgd_to_the_bit():
+def test_one_worker_equals_plain_sgd():
     task = Quadratic(weights=(1.0,))
-    assert all(map(torch.equal, history("cocod_sgd:period=2", task, 9).x[0], plain(task, 9)))
+    assert all(map(torch.equal, history("cocod_sgd:period=2", task, 9).x[0], plain_trajectory(task, 9)))
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_5_the_same_data_on_all_workers_is_one_worker(workers):
+def test_identical_data_equals_one_worker(workers):
     task = Quadratic(weights=(1 / workers,) * workers, same=True)
     run = history("cocod_sgd:period=3", task, 10)
     for x in run.x:
-        assert all(map(torch.equal, x, plain(task, 10)))
+        assert all(map(torch.equal, x, plain_trajectory(task, 10)))
 
 
 @pytest.mark.parametrize("ratio", [0.5, 3.0, 6.0])
-def test_6_a_round_takes_the_longer_of_its_steps_and_the_all_reduce(ratio):
+def test_round_time_is_max_of_compute_and_all_reduce(ratio):
     place = cluster(ratio)
-    t_c = step(place)
+    t_c = local_step_time(place)
     assert round_time("cocod_sgd:period=4", place) == pytest.approx(max(4.0, ratio) * t_c, rel=1e-3)
     assert round_time("local_sgd:period=4", place) == pytest.approx((4 + ratio) * t_c, rel=1e-3)
     assert round_time("synchronous:overlap=false", place) == pytest.approx((1 + ratio) * t_c, rel=1e-3)
 
 
 @pytest.mark.slow
-def test_7_alike_data_is_learned_as_by_local_sgd_and_sorted_data_worse_as_the_period_grows():
+def test_matches_local_sgd_on_iid_data_and_degrades_on_sorted_data():
     """With momentum 0.9 and models up to two periods apart: within 0.1 of a loss that fell from 2.3."""
     _, late = train("cocod_sgd:period=4", Digits())
     _, at_once = train("local_sgd:period=4", Digits())
@@ -91,10 +91,10 @@ def test_7_alike_data_is_learned_as_by_local_sgd_and_sorted_data_worse_as_the_pe
 HALF_SPEED = [{"node": 0, "speed": 0.5}]
 
 
-def test_8_shares_in_proportion_to_speed_leave_nobody_waiting():
+def test_proportional_batches_remove_waiting():
     """One of two workers at half speed: the other one waits half of its time, unless it takes twice as much."""
-    slow, t_c = cluster(0.5, 2, HALF_SPEED), step(cluster(0.5, 2), 2)
-    still = waits("cocod_sgd:period=4", slow, 2)
+    slow, t_c = cluster(0.5, 2, HALF_SPEED), local_step_time(cluster(0.5, 2), 2)
+    still = wait_times("cocod_sgd:period=4", slow, 2)
     # The copies that are merged and sent take a thousandth of a step.
     assert still[0] == 0 and still[1] == pytest.approx((2 - 1) * 4 * t_c - 0.5 * t_c, rel=1e-3)
     equal, dealt = (run(f"cocod_sgd:period=4,sampling={sampling}") for sampling in ("equal", "proportional"))
@@ -108,22 +108,22 @@ def run(text, steps=12):
     half = load_cluster("ethernet-10g").model_validate(
         {**load_cluster("ethernet-10g").model_dump(), "overrides": {"nodes": HALF_SPEED}}
     )
-    training = Training(strategy=parse(text), task=Digits(), steps=steps, batch=64)
+    training = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=64)
     return SimulatedEngine(Roofline()).run(training, half, workers=2)
 
 
-def test_proportional_shares_by_largest_remainder():
-    assert proportional(64, [1.0, 2.0]) == [21, 43]
-    assert proportional(10, [1.0, 1.0, 1.0]) == [4, 3, 3]
-    assert proportional(4, [1e-9, 1.0, 1e-9]) == [1, 2, 1]  # nobody is left without
+def test_proportional_split_uses_largest_remainder():
+    assert split_proportionally(64, [1.0, 2.0]) == [21, 43]
+    assert split_proportionally(10, [1.0, 1.0, 1.0]) == [4, 3, 3]
+    assert split_proportionally(4, [1e-9, 1.0, 1e-9]) == [1, 2, 1]  # every worker gets a sample
 
 
-def test_proportional_shares_go_on_from_a_saved_state():
-    strategy, task = parse("cocod_sgd:period=2,sampling=proportional"), Curve()
+def test_proportional_sampling_resumes_exactly():
+    strategy, task = parse("cocod_sgd:period=2,sampling=proportional"), CurveFitTask()
     for before in (1, 3):
-        whole = simulated(Steps(strategy, task, 6, 8))
-        saved = simulated(Steps(strategy, task, before, 8))
-        rest = simulated(Steps(strategy, task, 6 - before, 8, tuple(result["state"] for result in saved)))
+        whole = simulated(StepRunner(strategy, task, 6, 8))
+        saved = simulated(StepRunner(strategy, task, before, 8))
+        rest = simulated(StepRunner(strategy, task, 6 - before, 8, tuple(result["state"] for result in saved)))
         for one, two, full in zip(saved, rest, whole, strict=True):
             assert one["losses"] + two["losses"] == full["losses"]
             assert all(map(torch.equal, two["weights"], full["weights"]))
@@ -133,9 +133,9 @@ def simulated(main):
     return SimulatedEngine(Roofline()).run(main, load_cluster("ethernet-10g"), workers=2).results
 
 
-def test_proportional_shares_cost_a_gather_once():
+def test_proportional_sampling_costs_one_all_gather():
     def sent(sampling):
-        main = Steps(parse(f"cocod_sgd:period=2,sampling={sampling}"), Curve(), 6, 8)
+        main = StepRunner(parse(f"cocod_sgd:period=2,sampling={sampling}"), CurveFitTask(), 6, 8)
         return SimulatedEngine(Roofline()).run(main, load_cluster("ethernet-10g"), workers=2)
 
     dealt, equal = sent("proportional"), sent("equal")
@@ -144,15 +144,17 @@ def test_proportional_shares_cost_a_gather_once():
     assert sent_per_step(dealt, 6, 2) == sent_per_step(equal, 6, 2) == [Traffic(nbytes=4 * 44 / 2, messages=1 / 2)] * 2
 
 
-def test_proportional_shares_are_refused_where_they_cannot_be():
+def test_proportional_sampling_rejects_attach_and_meta_tensors():
     strategy = parse("cocod_sgd:sampling=proportional")
     with pytest.raises(StrategyError, match="a loop takes its own"):
         strategy.attach(None, None)
     with pytest.raises(StrategyError, match="needs real training"):
-        SimulatedEngine().run(Steps(strategy, Curve(), 1, 8), load_cluster("ethernet-10g"), workers=2, meta=True)
+        SimulatedEngine().run(
+            StepRunner(strategy, CurveFitTask(), 1, 8), load_cluster("ethernet-10g"), workers=2, meta=True
+        )
 
 
-def test_the_closed_form_of_proportional_shares_is_that_of_equal_ends():
+def test_cost_model_uses_proportional_batch_sizes():
     place = Placement(cluster(0.5, 2, HALF_SPEED), 2)
     equal, dealt = (
         parse(f"cocod_sgd:sampling={sampling}").cost(workload(), place, BATCH) for sampling in ("equal", "proportional")

@@ -1,6 +1,6 @@
-"""What must hold of DreamDDP (arXiv 2502.11058): its limits, what is averaged when, its times, and how it learns.
+"""Tests of DreamDDP (arXiv 2502.11058): special cases, averaging order, timing and convergence.
 
-The search and the filling (5 and 6) are held to it in `tests/strategies/local/test_layer_schedule.py`, the table of 7 also by
+The schedule search is tested in `test_layer_schedule.py`. The authors' timing table is also checked by
 `geartrain/analysis/studies/dreamddp.toml`.
 """
 
@@ -8,33 +8,33 @@ import pytest
 import torch
 
 import geartrain
-from geartrain.analysis.predict.closed import predict
-from geartrain.analysis.predict.question import Question
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.simulated import simulate
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.strategies.local.dreamddp.layer_schedule import exposed, filled_turns, searched_turns
+from geartrain.strategies.local.dreamddp.layer_schedule import exposed_time, fill_idle_time, search_schedule
 from tests.conformance.cases import SIMULATED
-from tests.conformance.harness import Steps, run
-from tests.conformance.tasks import Chain, Curve
+from tests.conformance.harness import StepRunner, run
+from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask
 from tests.strategies.non_iid import CLUSTER
 from tests.strategies.quadratic import Quadratic, history
-from tests.strategies.rounds import BATCH, cluster, round_time, step, workload
+from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
 
 EXACT = {"rtol": 1e-13, "atol": 1e-13}
 WEIGHTS = (1 / 4, 1 / 8, 1 / 2, 1 / 8)
 
 
-def test_1_all_layers_in_every_step_after_the_step_are_synchronous_sgd():
+def test_blocking_period_one_equals_synchronous():
     task = Quadratic(weights=WEIGHTS, momentum=0.9, decay=0.01)
     ours, synchronous = history("dreamddp:period=1,schedule=waited", task, 8), history("synchronous", task, 8)
     for mine, other in zip(ours.x, synchronous.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
 
-def test_2_models_are_averaged_first_and_then_step():
+def test_models_are_averaged_before_optimizer_step():
     """So the mean follows the mean gradient, each worker's at its own model."""
     run = history("dreamddp:period=1", Quadratic(weights=WEIGHTS), 6)
     for t in range(6):
@@ -45,29 +45,29 @@ def test_2_models_are_averaged_first_and_then_step():
 
 
 @pytest.mark.parametrize("schedule", ["searched", "even", "waited"])
-def test_3_a_period_sends_the_model_once(schedule):
-    """Between two workers a ring sends as many bytes as there are. Two periods more are two models more."""
+def test_each_period_sends_model_once(schedule):
+    """With two workers, a ring sends exactly the tensor size, so two more periods send two more models."""
 
     def sent(steps):
         strategy = parse(f"dreamddp:period=3,schedule={schedule}")
-        record = run(SIMULATED, Steps(strategy, Chain(), steps=steps, batch=8), 2)
+        record = run(SIMULATED, StepRunner(strategy, SequentialIntegerGradTask(), steps=steps, batch=8), 2)
         return sum(op.nbytes for op in record.logs[0].ops)
 
-    size = sum(parameter.nbytes for parameter in Chain().model(0).parameters())
+    size = sum(parameter.nbytes for parameter in SequentialIntegerGradTask().model(0).parameters())
     assert sent(10) - sent(4) == 2 * size
 
 
-def test_4_layers_whose_turn_it_is_are_equal_before_the_step_and_others_as_they_were():
+def test_only_scheduled_layers_are_averaged():
     """Of two layers and a period of 2, the last one goes first."""
 
     def main(ctx):
-        model, batches, seen = Curve().model(0), Curve().batches(ctx.rank, 3, 9, seed=3), []
+        model, batches, seen = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 3, 9, seed=3), []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx) as stepper:
             for _ in range(4):
                 stepper.zero_grad()
                 before = [p.detach().clone() for p in model.parameters()]
-                Curve().loss(model, batches.take()).backward()
+                CurveFitTask().loss(model, batches.take()).backward()
                 seen.append((before, [p.detach().clone() for p in model.parameters()]))
                 stepper.step()
         return seen
@@ -87,10 +87,10 @@ def test_4_layers_whose_turn_it_is_are_equal_before_the_step_and_others_as_they_
     [(0.0888, 5.6424, 5.7312, 0.6474), (0.0632, 1.2185, 1.2817, 0.1839), (0.0556, 1.1295, 1.1851, 0.1674)],
     ids=["gpt2-1g", "gpt2-5g", "llama2-10g"],
 )
-def test_7_steps_take_what_the_authors_estimate(backward, wire, plain, local):
+def test_step_times_match_authors_estimates(backward, wire, plain, local):
     """Their table in seconds, on machines whose steps and all-reduces are as theirs; they average after 99 of 1000."""
     place = cluster(wire / backward)
-    unit = backward / step(place)
+    unit = backward / local_step_time(place)
     assert unit * round_time("synchronous:overlap=false", place) == pytest.approx(plain, rel=1e-3)
     assert unit * round_time("local_sgd:period=10", place) / 10 == pytest.approx(local, rel=0.01)
 
@@ -98,29 +98,29 @@ def test_7_steps_take_what_the_authors_estimate(backward, wire, plain, local):
 LAYERS, PERIOD = 20, 5
 
 
-def planned(ratio, schedule):
-    """Seconds of a period, in steps: forward is a third of a step, and layers are alike."""
+def expected_period_time(ratio, schedule):
+    """Return a period's duration in step times, for equal layers and forward taking a third of a step."""
     ready = [2 / 3 * (layer + 1) / LAYERS for layer in range(LAYERS)]
     wire = [ratio / LAYERS] * LAYERS
-    turns = searched_turns(ready, wire, PERIOD)
+    turns = search_schedule(ready, wire, PERIOD)
     if schedule == "filled":
-        turns = filled_turns(turns, ready, wire)
-    return PERIOD + sum(exposed(turn, ready, wire) for turn in turns)
+        turns = fill_idle_time(turns, ready, wire)
+    return PERIOD + sum(exposed_time(turn, ready, wire) for turn in turns)
 
 
 @pytest.mark.parametrize("schedule", ["filled", "searched"])
 @pytest.mark.parametrize("ratio", [0.1, 3.0, 100.0])
-def test_8_it_gains_most_where_the_model_takes_a_period_of_backwards_to_travel(ratio, schedule):
+def test_speedup_peaks_when_all_reduce_lasts_one_period_of_backward(ratio, schedule):
     place = cluster(ratio)
-    ours = round_time(f"dreamddp:period={PERIOD},schedule={schedule}", place, tensors=LAYERS) / step(place)
-    assert ours == pytest.approx(planned(ratio, schedule), rel=0.02)
+    ours = round_time(f"dreamddp:period={PERIOD},schedule={schedule}", place, tensors=LAYERS) / local_step_time(place)
+    assert ours == pytest.approx(expected_period_time(ratio, schedule), rel=0.02)
     cost = parse(f"dreamddp:period={PERIOD},schedule={schedule}").cost(workload(LAYERS), Placement(place, 4), BATCH)
-    assert PERIOD * cost.step_time == pytest.approx(ours * step(place), rel=1e-3)
+    assert PERIOD * cost.step_time == pytest.approx(ours * local_step_time(place), rel=1e-3)
     gain = (PERIOD + ratio) / ours  # over local SGD of the same period
     assert gain > 1.3 if ratio == 3.0 else 0.99 < gain < 1.05
 
 
-def learned(text):
+def loss_and_drift(text):
     """The loss of the last steps, and the largest distance of the workers' models from their mean after a backward."""
 
     def main(ctx):
@@ -144,14 +144,17 @@ def learned(text):
     return sum(loss for loss, _ in results) / 4, apart.max().item()
 
 
-def test_9_it_learns_as_local_sgd_and_models_are_no_further_apart():
-    (ours, apart), (local, further) = learned("dreamddp:period=5,schedule=even"), learned("local_sgd:period=5")
+def test_loss_and_drift_are_comparable_to_local_sgd():
+    (ours, apart), (local, further) = (
+        loss_and_drift("dreamddp:period=5,schedule=even"),
+        loss_and_drift("local_sgd:period=5"),
+    )
     assert ours <= 1.1 * local
     assert apart <= further
 
 
-def test_means_on_shapes_leave_out_the_period_in_which_it_measures():
-    question = Question(
+def test_simulated_mean_excludes_profiling_period():
+    question = RunSpec(
         workload=workload(LAYERS), cluster=cluster(3.0), strategy=parse("dreamddp:period=5"), ranks=4, batch=BATCH
     )
     assert simulate(question).step_time == pytest.approx(predict(question).step_time, rel=1e-3)

@@ -1,4 +1,4 @@
-"""Local SGD, FedAvg, post-local SGD and DiLoCo; and what all methods with local updates share."""
+"""Tests of local SGD, FedAvg, post-local SGD, DiLoCo, and behaviour common to local strategies."""
 
 import os
 import threading
@@ -9,16 +9,16 @@ import torch
 from torch import nn
 
 import geartrain
-from geartrain.common.errors import NotFinite, StrategyError
+from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
-from tests.conformance.harness import Steps, run, train
-from tests.conformance.tasks import Curve, Exploding, Golden
-from tests.strategies.quadratic import Quadratic, history, plain, target
-from tests.strategies.rounds import BATCH, cluster, round_time, step, workload
+from geartrain.training.trainer import Trainer
+from tests.conformance.harness import StepRunner, run, train
+from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
+from tests.strategies.quadratic import Quadratic, history, plain_trajectory, target
+from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
 from tests.training.loops import CLUSTER
 
 ALL = [
@@ -36,7 +36,7 @@ EXACT = {"rtol": 1e-13, "atol": 1e-13}
 # The rules
 
 
-def apart(x, task, worker, begin, steps):
+def local_steps(x, task, worker, begin, steps):
     """The model of a worker that begins at x and takes plain steps alone."""
     for t in range(begin, begin + steps):
         x = x - task.rate * (x - target(task, worker, t))
@@ -44,15 +44,15 @@ def apart(x, task, worker, begin, steps):
 
 
 @pytest.mark.parametrize(("weights", "shares"), [("samples", (1 / 4, 3 / 4)), ("equal", (1 / 2, 1 / 2))])
-def test_local_sgd_and_fedavg(weights, shares):
+def test_local_sgd_and_fedavg_weight_models_correctly(weights, shares):
     x = history(f"local_sgd:period=3,weights={weights}", UNEQUAL, 7).x
     for begin in (0, 3):
-        ends = [apart(x[worker][begin], UNEQUAL, worker, begin, 3) for worker in (0, 1)]
+        ends = [local_steps(x[worker][begin], UNEQUAL, worker, begin, 3) for worker in (0, 1)]
         for worker in (0, 1):
             torch.testing.assert_close(x[worker][begin + 3], sum(map(torch.mul, ends, torch.tensor(shares))), **EXACT)
 
 
-def test_post_local_sgd_is_synchronous_until_the_switch():
+def test_post_local_sgd_is_synchronous_during_warmup():
     task = Quadratic(weights=(1 / 2, 1 / 2), momentum=0.5)
     ours, synchronous = history("local_sgd:period=3,warmup=4", task, 8), history("synchronous", task, 8)
     for t in range(5):
@@ -68,32 +68,32 @@ def test_the_models_are_averaged_once_more_at_the_end():
         torch.testing.assert_close(run.end[0], run.mean(5), **EXACT)
 
 
-def test_diloco_is_a_nesterov_step_with_what_inner_steps_changed():
+def test_diloco_outer_step_matches_nesterov_sgd():
     """The outer step is that of torch's own SGD with Nesterov momentum."""
     x = history("diloco:period=3", UNEQUAL, 9).x
     theta = nn.Parameter(x[0][0].clone())
     outer = torch.optim.SGD([theta], lr=0.7, momentum=0.9, nesterov=True)
     for begin in (0, 3, 6):
-        ends = [apart(theta.detach().clone(), UNEQUAL, worker, begin, 3) for worker in (0, 1)]
+        ends = [local_steps(theta.detach().clone(), UNEQUAL, worker, begin, 3) for worker in (0, 1)]
         theta.grad = theta.detach() - (ends[0] / 4 + 3 * ends[1] / 4)
         outer.step()
         for worker in (0, 1):
             torch.testing.assert_close(x[worker][begin + 3], theta.detach(), **EXACT)
 
 
-def test_diloco_takes_an_outer_step_for_what_is_left():
+def test_diloco_takes_final_outer_step_for_partial_period():
     run = history("diloco:period=3,outer_lr=1.0,outer_momentum=0.0", UNEQUAL, 4)
     assert torch.equal(*run.end)
     torch.testing.assert_close(run.end[0], run.mean(4), **EXACT)
 
 
 @pytest.mark.parametrize("text", ["local_sgd:period=4", "local_sgd:period=2,warmup=1", "diloco:period=4"])
-def test_a_round_takes_its_steps_and_the_all_reduce(text):
+def test_round_time_is_compute_plus_all_reduce(text):
     place, strategy = cluster(1.5), parse(text)
-    expected = (strategy.cycle + 1.5) * step(place)
+    expected = (strategy.cycle_steps + 1.5) * local_step_time(place)
     assert round_time(text, place) == pytest.approx(expected, rel=1e-3)
     cost = strategy.cost(workload(), Placement(place, 4), BATCH)
-    assert strategy.cycle * cost.step_time == pytest.approx(round_time(text, place), rel=1e-6)
+    assert strategy.cycle_steps * cost.step_time == pytest.approx(round_time(text, place), rel=1e-6)
 
 
 @pytest.mark.parametrize(
@@ -107,59 +107,59 @@ def test_a_round_takes_its_steps_and_the_all_reduce(text):
         ("diloco:outer_momentum=1.0", "momentum=1.0 is too large; give 0 or more and below 1"),
     ],
 )
-def test_settings_that_cannot_be(text, words):
+def test_invalid_options_raise(text, words):
     with pytest.raises(StrategyError, match=words):
         parse(text)
 
 
-# What all share
+# Behaviour common to all local strategies
 
 
-def own(size):
+def rank_specific_values(size):
     """Numbers that differ between threads and between processes."""
     return torch.rand(size, generator=torch.Generator().manual_seed(threading.get_ident() ^ os.getpid()))
 
 
-class Different(Curve):
-    """Every worker makes another model."""
+class DifferentInitTask(CurveFitTask):
+    """Task whose initial weights differ on every worker."""
 
     def model(self, seed):
         model = super().model(seed)
         with torch.no_grad():
-            model[0].bias.copy_(own(7))
+            model[0].bias.copy_(rank_specific_values(7))
         return model
 
 
 @pytest.mark.parametrize("text", ALL)
 def test_different_weights_at_the_start_are_detected(text):
     with pytest.raises(StrategyError, match=r"worker\(s\) 1, 2 start from different weights than worker 0"):
-        run(SimulatedEngine(), Steps(parse(text), Different(), 2, 9), 3)
+        run(SimulatedEngine(), StepRunner(parse(text), DifferentInitTask(), 2, 9), 3)
 
 
-class OneBuffer(Curve):
+class DifferentBufferTask(CurveFitTask):
     """Equal parameters, and a buffer that differs on every worker."""
 
     def model(self, seed):
         model = super().model(seed)
-        model.register_buffer("drawn", own(1))
+        model.register_buffer("drawn", rank_specific_values(1))
         return model
 
 
 def test_different_buffers_at_the_start_are_detected():
     with pytest.raises(StrategyError, match="start from different weights"):
-        run(SimulatedEngine(), Steps(parse(ALL[0]), OneBuffer(), 2, 8), 2)
+        run(SimulatedEngine(), StepRunner(parse(ALL[0]), DifferentBufferTask(), 2, 8), 2)
 
 
 def test_several_models_are_checked_one_by_one():
     def main(ctx):
         for text in ALL:
-            parse(text).bind(ctx, Curve()).close()
+            parse(text).bind(ctx, CurveFitTask()).close()
         return ctx.rank
 
     assert SimulatedEngine().run(main, CLUSTER, workers=3).results == [0, 1, 2]
 
 
-class Normed(Curve):
+class BatchNormTask(CurveFitTask):
     """With batch-norm, whose statistics differ between workers."""
 
     def model(self, seed):
@@ -170,8 +170,8 @@ class Normed(Curve):
 @pytest.mark.parametrize("text", ALL)
 def test_batch_norm_statistics_and_optimizer_state_stay_local(text):
     def main(ctx):
-        worker = parse(text).bind(ctx, Normed())
-        batches = Normed().batches(ctx.rank, 2, 16, 0)
+        worker = parse(text).bind(ctx, BatchNormTask())
+        batches = BatchNormTask().batches(ctx.rank, 2, 16, 0)
         for _ in range(4):
             worker.step(batches)
         worker.finish()
@@ -185,7 +185,7 @@ def test_batch_norm_statistics_and_optimizer_state_stay_local(text):
     assert not torch.equal(moment, other)
 
 
-class SomeUnused(Golden):
+class SomeUnused(IntegerGradTask):
     """A parameter that only worker 0 uses, in odd steps, beside frozen, tied and unused ones."""
 
     def loss(self, model, batch):
@@ -198,7 +198,7 @@ def test_unused_frozen_and_tied_parameters(text):
     results = train(SimulatedEngine(), parse(text), SomeUnused(awkward=True), 2, steps=4)
     for one, other in zip(*(result["weights"] for result in results), strict=True):
         assert torch.equal(one, other)
-    model = Golden(awkward=True).model(0)
+    model = IntegerGradTask(awkward=True).model(0)
     names = [name for name, _ in model.named_parameters()]
     weights = dict(zip(names, results[0]["weights"], strict=True))
     assert torch.equal(weights["frozen"], torch.ones(5))
@@ -207,53 +207,53 @@ def test_unused_frozen_and_tied_parameters(text):
 
 
 @pytest.mark.parametrize("text", ALL)
-def test_a_loss_that_is_not_finite_ends_the_run_for_all(text):
-    training = Training(strategy=parse(text), task=Exploding(rank=1, step=2), steps=9, batch=6)
-    with pytest.raises(NotFinite, match="worker 1 became inf in step 2") as caught:
+def test_nonfinite_loss_raises(text):
+    training = Trainer(strategy=parse(text), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
+    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2") as caught:
         run(SimulatedEngine(), training, 3)
     assert (caught.value.rank, caught.value.step) == (1, 2)
 
 
 @pytest.mark.multi
-def test_a_loss_that_is_not_finite_ends_real_processes():
-    training = Training(strategy=parse("cocod_sgd:period=2"), task=Exploding(rank=1, step=2), steps=9, batch=6)
-    with pytest.raises(NotFinite, match="worker 1 became inf in step 2"):
+def test_nonfinite_loss_raises_on_real_processes():
+    training = Trainer(strategy=parse("cocod_sgd:period=2"), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
+    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
         RealEngine("cpu").run(training, CLUSTER, workers=3)
 
 
 @pytest.mark.multi
 def test_different_weights_at_the_start_are_detected_on_real_processes():
     with pytest.raises(StrategyError, match="start from different weights than worker 0"):
-        RealEngine("cpu").run(Steps(parse("local_sgd"), OneBuffer(), 2, 8), CLUSTER, workers=2)
+        RealEngine("cpu").run(StepRunner(parse("local_sgd"), DifferentBufferTask(), 2, 8), CLUSTER, workers=2)
 
 
 def test_counters_survive_a_restart_in_mid_period():
     """Saved after every number of steps: averages come when they would have come."""
     for text in [*ALL, "local_sgd:period=3,warmup=2", "dasgd:period=4,delay=3"]:
-        strategy, task = parse(text), Curve()
+        strategy, task = parse(text), CurveFitTask()
         whole = train(SimulatedEngine(), strategy, task, 2, steps=9)
         for before in range(1, 9):
             saved = train(SimulatedEngine(), strategy, task, 2, steps=before)
             states = tuple(result["state"] for result in saved)
-            rest = run(SimulatedEngine(), Steps(strategy, task, 9 - before, 8, states), 2).results
+            rest = run(SimulatedEngine(), StepRunner(strategy, task, 9 - before, 8, states), 2).results
             for mine, full in zip(rest, whole, strict=True):
                 assert all(map(torch.equal, mine["weights"], full["weights"])), (text, before)
 
 
 @dataclass(frozen=True)
-class Several:
+class SequentialRuns:
     """`main(ctx)`: several trainings, one after another, in the same processes."""
 
     texts: tuple[str, ...]
 
     def __call__(self, ctx):
-        return [Steps(parse(text), Curve(), 5, 8)(ctx) for text in self.texts]
+        return [StepRunner(parse(text), CurveFitTask(), 5, 8)(ctx) for text in self.texts]
 
 
 @pytest.mark.multi
-def test_real_processes_give_the_weights_of_simulated_ones():
+def test_real_run_matches_simulation():
     """Two workers, so that sums have one order only; with averages in flight when the state is taken, after 5 steps."""
-    main = Several((*ALL, "local_sgd:period=2,warmup=3", "dasgd:period=4,delay=3"))
+    main = SequentialRuns((*ALL, "local_sgd:period=2,warmup=3", "dasgd:period=4,delay=3"))
     real = RealEngine("cpu").run(main, CLUSTER, workers=2).results
     simulated = SimulatedEngine().run(main, CLUSTER, workers=2).results
     for rank in (0, 1):
@@ -266,15 +266,15 @@ def test_real_processes_give_the_weights_of_simulated_ones():
 
 
 def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
-    """The weights of all workers after a loop of the user's, and the names of the hooks' places that are left."""
+    """Return each worker's weights after a training loop with `attach`."""
 
     def main(ctx):
-        model = Curve().model(ctx.rank)  # other weights everywhere: those of worker 0 are taken
-        batches = Curve().batches(ctx.rank, 2, 8, seed=3)
+        model = CurveFitTask().model(ctx.rank)  # other weights everywhere: those of worker 0 are taken
+        batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
         with geartrain.attach(parse(text), model, optimizer(model.parameters(), lr=0.1), ctx, **settings) as stepper:
             for _ in range(steps):
                 stepper.zero_grad()
-                Curve().loss(model, batches.take()).backward()
+                CurveFitTask().loss(model, batches.take()).backward()
                 stepper.step()
         return [p.detach().clone() for p in model.parameters()]
 
@@ -287,7 +287,7 @@ def test_attached_local_sgd_of_period_1_is_attached_synchronous():
         torch.testing.assert_close(ours[worker], synchronous[worker], rtol=1e-6, atol=1e-6)
 
 
-def test_attached_post_local_sgd_is_synchronous_to_the_bit_until_the_switch():
+def test_attached_post_local_sgd_equals_synchronous_during_warmup():
     ours, synchronous = attached("local_sgd:warmup=6"), attached("synchronous")
     assert all(map(torch.equal, ours[1], synchronous[1]))
 
@@ -298,31 +298,31 @@ def test_attached_workers_end_with_one_model(text):
     assert all(map(torch.equal, first, second))
 
 
-def test_post_local_sgd_refuses_to_skip_unused_parameters():
+def test_post_local_sgd_rejects_skip_unused():
     with pytest.raises(StrategyError, match="leave out skip_unused, or warmup=0"):
         attached("local_sgd:warmup=2", skip_unused=True)
 
 
-def test_one_worker_alone_is_the_plain_loop_of_the_quadratic():
+def test_single_worker_equals_plain_loop():
     task = Quadratic(weights=(1.0,), momentum=0.9)
-    assert all(map(torch.equal, history("local_sgd:period=2,warmup=1", task, 5).x[0], plain(task, 5)))
+    assert all(map(torch.equal, history("local_sgd:period=2,warmup=1", task, 5).x[0], plain_trajectory(task, 5)))
 
 
 @pytest.mark.parametrize("text", [*(text.replace("period=2", "period=1") for text in ALL), "adascale"])
-def test_a_step_before_the_first_backward_is_none(text):
-    """A loop may take one to please a scheduler: nobody has any samples then, by which models could be weighed."""
+def test_step_before_first_backward_is_no_op(text):
+    """Loops do this for a scheduler. At that point there are no sample counts to weight models by."""
 
     def main(ctx):
         results = []
         for early in (False, True):
-            model, batches = Curve().model(0), Curve().batches(ctx.rank, 2, 8, seed=3)
+            model, batches = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
             with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
                 if early:
                     stepper.step()
                 for _ in range(3):
                     stepper.zero_grad()
-                    Curve().loss(model, batches.take()).backward()
+                    CurveFitTask().loss(model, batches.take()).backward()
                     stepper.step()
                 progress = getattr(geartrain.attached(stepper), "progress", None)
             results.append(([p.detach().clone() for p in model.parameters()], progress))

@@ -1,4 +1,4 @@
-"""Products of methods on a mesh: saved, continued and run in real processes."""
+"""Tests of 2D parallelism on a device mesh: resuming, and running on real processes."""
 
 import pytest
 
@@ -6,26 +6,28 @@ from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import resume, train
 from tests.conformance.test_conformance import equal
-from tests.distributed.parallel.pipelines import Paired
+from tests.distributed.parallel.pipelines import PairedLinearTask
 
-PRODUCTS = ["fsdp:tp=2", "pipeline:pp=2,tp=2", "pipeline:pp=2,fsdp=true"]
+COMBINATIONS = ["fsdp:tp=2", "pipeline:pp=2,tp=2", "pipeline:pp=2,fsdp=true"]
 
 
-@pytest.mark.parametrize("text", PRODUCTS)
-def test_saved_in_mid_run_and_continued(text):
-    whole = train(SIMULATED, parse(text), Paired(), 4, steps=2)
-    saved = train(SIMULATED, parse(text), Paired(), 4, steps=1)
-    rest = resume(SIMULATED, parse(text), Paired(), 4, steps=1, saved=saved)
+@pytest.mark.parametrize("text", COMBINATIONS)
+def test_resumes_exactly(text):
+    whole = train(SIMULATED, parse(text), PairedLinearTask(), 4, steps=2)
+    saved = train(SIMULATED, parse(text), PairedLinearTask(), 4, steps=1)
+    rest = resume(SIMULATED, parse(text), PairedLinearTask(), 4, steps=1, saved=saved)
     for before, after, full in zip(saved, rest, whole, strict=True):
         assert before["losses"] + after["losses"] == full["losses"]
         assert equal(after["weights"], full["weights"])
 
 
 @pytest.mark.multi
-@pytest.mark.parametrize("text", PRODUCTS)
-def test_real_processes_give_the_weights_of_simulated_ones(text):
+@pytest.mark.parametrize("text", COMBINATIONS)
+def test_real_run_matches_simulation(text):
     """No sum has more than two terms, so that their order does not matter."""
-    real, simulated = (train(engine, parse(text), Paired(), 4, steps=2) for engine in (real_engine(), SIMULATED))
+    real, simulated = (
+        train(engine, parse(text), PairedLinearTask(), 4, steps=2) for engine in (real_engine(), SIMULATED)
+    )
     for mine, other in zip(real, simulated, strict=True):
         assert mine["losses"] == other["losses"]
         assert equal(mine["weights"], other["weights"])

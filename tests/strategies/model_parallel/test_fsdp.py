@@ -1,4 +1,4 @@
-"""Sharded training on PyTorch's `fully_shard`: the weights of synchronous training, its times, bytes and memory."""
+"""Tests of FSDP on PyTorch's `fully_shard`: equivalence with synchronous, time, traffic and memory."""
 
 from dataclasses import replace
 
@@ -9,47 +9,49 @@ from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks import get_task
 from geartrain.models.tracing.model import Model, adamw
-from geartrain.models.tracing.preset import class_loss
+from geartrain.models.tracing.preset import classification_loss
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.memory import total
+from geartrain.perf.memory import total_bytes
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Task
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, Placement, train
-from tests.distributed.parallel.pipelines import Paired
+from tests.distributed.parallel.pipelines import PairedLinearTask
 
 
 def decoder():
-    """Small, with scores that are the embedding."""
+    """Return a small GPT-2 whose LM head is tied to the embedding."""
     with torch.device("meta"):
         module = gpt2(GPT2Size(hidden_size=32, num_layers=4, num_heads=2, seq_len=16))
-    return Model(module=module, inputs=[torch.empty(1, 16, dtype=torch.long)], loss=class_loss, optimizer=adamw)
+    return Model(
+        module=module, inputs=[torch.empty(1, 16, dtype=torch.long)], loss=classification_loss, optimizer=adamw
+    )
 
 
 @pytest.mark.parametrize(
     "text", ["fsdp", "fsdp:dp_shard=4,prefetch=2", "fsdp:cpu_offload=true", "fsdp:dp_shard=4,tp=2"]
 )
-def test_the_closed_form_is_the_simulation(text):
+def test_cost_model_matches_simulation(text):
     """On two nodes, for a model whose blocks share an embedding."""
     run = Run(workload=decoder(), cluster="dgx-a100", workers=16, strategy=text, batch=32)
     closed, simulated = run.predict(), run.predict(simulate=True)
-    assert closed.how == "analytical model" and simulated.how == "simulated"
+    assert closed.estimator == "analytical model" and simulated.estimator == "simulated"
     assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
     assert closed.bytes_per_rank == simulated.bytes_per_rank
     assert closed.messages_per_rank == simulated.messages_per_rank
 
 
-def test_mixed_precision_gathers_what_it_computes_with():
-    """Half of the bytes of gathers, all of those of sums."""
+def test_mixed_precision_all_gathers_in_compute_dtype():
+    """All-gather traffic is halved, and reduce-scatter traffic is unchanged."""
     runs = [Run(workload=f"resnet18:dtype={dtype}", cluster="dgx-a100", workers=4, strategy="fsdp", batch=8)
             for dtype in ("fp32", "bf16_mixed")]  # fmt: skip
     whole, mixed = (run.predict().bytes_per_rank for run in runs)
     assert mixed == pytest.approx(whole * 2 / 3, rel=0.03)  # the last block is gathered once
 
 
-def test_numbers_that_travel_in_two_bytes_are_rounded():
+def test_bf16_communication_changes_losses_slightly():
     exact, rounded = (
         train(SIMULATED, parse(text), get_task("digits"), 2, steps=3)[0] for text in ("fsdp", "fsdp:comm_dtype=bf16")
     )
@@ -58,19 +60,19 @@ def test_numbers_that_travel_in_two_bytes_are_rounded():
 
 
 @pytest.mark.parametrize("text", ["fsdp:tp=2", "fsdp:tp=2,dp_shard=2"])
-def test_neighbours_that_share_linear_maps_have_the_losses_of_synchronous_training(text):
-    """Also with weights of three columns, which are shared by four."""
+def test_fsdp_with_tp_matches_synchronous_losses(text):
+    """This includes weights with three columns, sharded across four ranks."""
     workers = 4 if text == "fsdp:tp=2" else 8
     shared, plain = (
-        train(SIMULATED, parse(one), Paired(), n, steps=2, batch=16)
+        train(SIMULATED, parse(one), PairedLinearTask(), n, steps=2, batch=16)
         for one, n in ((text, workers), ("synchronous", workers // 2))
     )
     for worker in range(workers):
         assert shared[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-12)
 
 
-def test_memory_is_shared_out():
-    """Of states a quarter; beside activations there are a few blocks, and with more workers no more of them."""
+def test_model_state_memory_is_sharded():
+    """Each worker holds a quarter of the model state, plus activations and a few unsharded blocks."""
     workload = task_workload(get_task("characters"))
     alone, sharded = (
         parse(text).cost(workload, Placement(CLUSTER, workers), 4 * workers).memory
@@ -78,11 +80,11 @@ def test_memory_is_shared_out():
     )
     for kind in ("parameters", "optimizer"):
         assert sharded[kind] == pytest.approx(alone[kind] / 4, rel=0.01)
-    assert sharded["whole blocks"] < alone["parameters"] < total(alone)
+    assert sharded["whole blocks"] < alone["parameters"] < total_bytes(alone)
 
 
-def test_states_move_to_the_host():
-    """Of which each worker has its share; too little of it is told."""
+def test_cpu_offload_moves_model_state_to_host():
+    """Each worker gets a share of the host memory, and a shortage is reported."""
     run = Run(workload=decoder(), cluster="dgx-a100", workers=16, strategy="fsdp", batch=32)
     device, host = (one.predict().memory[0] for one in (run, replace(run, strategy="fsdp:cpu_offload=true")))
     assert host.total < device.total and not device.host
@@ -94,19 +96,19 @@ def test_states_move_to_the_host():
     assert small.shortage == (sum(host.host.values()), 1000, "its share of the host")
 
 
-def test_a_library_that_copies_what_it_sends_takes_another_block():
-    """gloo does; measured with `benchmarks/memory.py`: 1.446 MB on two workers, of which 131 kB are its copy."""
+def test_backend_staging_copy_adds_one_block_of_memory():
+    """Measured for gloo with `benchmarks/memory.py`: 1.446 MB on two workers, with a copy of 131 kB."""
     workload = task_workload(get_task("digits"))
     gloo = load_cluster("local")
     others = gloo.model_copy(update={"collectives": gloo.collectives.model_copy(update={"staging_copy": None})})
     with_copy, without = (
-        total(parse("fsdp").cost(workload, Placement(cluster, 2), 64).memory) for cluster in (gloo, others)
+        total_bytes(parse("fsdp").cost(workload, Placement(cluster, 2), 64).memory) for cluster in (gloo, others)
     )
     assert with_copy == pytest.approx(1.446e6, rel=0.1)
-    assert with_copy - without >= 4 * (512 * 64 + 64)  # gradients of the largest block, under way
+    assert with_copy - without >= 4 * (512 * 64 + 64)  # in-flight gradients of the largest block
 
 
-def test_what_cannot_be_sharded():
+def test_invalid_sharding_raises():
     with pytest.raises(StrategyError, match="dp_shard=1 shares nothing"):
         parse("fsdp:dp_shard=1")
     with pytest.raises(StrategyError, match="6 workers make no whole copies of the model with dp_shard=4"):

@@ -1,20 +1,20 @@
-"""Pipelines on `torch.distributed.pipelining`: the losses of one process, and times, bytes and memory of stages."""
+"""Tests of pipelines on `torch.distributed.pipelining`: losses, time, traffic and memory."""
 
 import pytest
 
 from geartrain.api.run import Run
-from geartrain.common.errors import NotFinite, StrategyError
-from geartrain.distributed.parallel.schedule_actions import micro_batches_for, rows
+from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.distributed.parallel.schedule_actions import actions_by_stage, choose_num_microbatches
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
-from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
-from tests.conformance.harness import CLUSTER, Steps, run, train
-from tests.distributed.parallel.pipelines import Deep, Paired, Tied, poisoned
+from tests.conformance.harness import CLUSTER, StepRunner, run, train
+from tests.distributed.parallel.pipelines import DeepMLPTask, PairedLinearTask, TiedWeightsTask, with_infinite_target
 from tests.strategies.model_parallel.test_tensor_parallel import model
 
 SCHEDULES = {
@@ -26,18 +26,18 @@ SCHEDULES = {
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_the_losses_of_one_process(schedule):
+def test_losses_match_synchronous(schedule):
     """Two pipelines of two stages, in float64."""
-    piped = train(SIMULATED, parse(SCHEDULES[schedule]), Deep(), 4, steps=3, batch=16)
-    plain = train(SIMULATED, parse("synchronous"), Deep(), 2, steps=3, batch=16)
-    for worker in range(4):  # the copies of a stage are neighbours; told in float32
+    piped = train(SIMULATED, parse(SCHEDULES[schedule]), DeepMLPTask(), 4, steps=3, batch=16)
+    plain = train(SIMULATED, parse("synchronous"), DeepMLPTask(), 2, steps=3, batch=16)
+    for worker in range(4):  # a stage's replicas are adjacent ranks; the loss is sent in float32
         assert piped[worker]["losses"] == pytest.approx(plain[worker % 2]["losses"], rel=1e-6)
 
 
 @pytest.mark.parametrize("text", ["pipeline:pp=2,tp=2", "pipeline:tp=2,schedule=zero_bubble"])
-def test_neighbours_that_share_the_maps_of_a_stage_have_the_losses_of_one_process(text):
+def test_pipeline_with_tp_matches_single_process_losses(text):
     shared, plain = (
-        train(SIMULATED, parse(one), Paired(), n, steps=2, batch=16) for one, n in ((text, 4), ("single", 1))
+        train(SIMULATED, parse(one), PairedLinearTask(), n, steps=2, batch=16) for one, n in ((text, 4), ("single", 1))
     )
     for worker in range(4):
         assert shared[worker]["losses"] == pytest.approx(plain[0]["losses"], rel=1e-6)
@@ -45,15 +45,15 @@ def test_neighbours_that_share_the_maps_of_a_stage_have_the_losses_of_one_proces
 
 @pytest.mark.parametrize("text", [SCHEDULES["1f1b"], SCHEDULES["zero_bubble"]])
 @pytest.mark.parametrize("shard", ["true", "false"])
-def test_stages_that_share_a_parameter_have_the_losses_of_one_process(text, shard):
+def test_tied_weights_across_stages_match_synchronous_losses(text, shard):
     """Each has a copy of it, and all copies stay equal."""
-    piped = train(SIMULATED, parse(f"{text},fsdp={shard}"), Tied(width=3), 4, steps=3, batch=16)
-    plain = train(SIMULATED, parse("synchronous"), Tied(width=3), 2, steps=3, batch=16)
+    piped = train(SIMULATED, parse(f"{text},fsdp={shard}"), TiedWeightsTask(width=3), 4, steps=3, batch=16)
+    plain = train(SIMULATED, parse("synchronous"), TiedWeightsTask(width=3), 2, steps=3, batch=16)
     for worker in range(4):
         assert piped[worker]["losses"] == pytest.approx(plain[worker % 2]["losses"], rel=1e-6)
 
 
-CLOSED = [
+COST_CASES = [
     *(("llama", text) for text in SCHEDULES.values()),
     ("llama", "pipeline:pp=2,tp=2"),
     ("llama", "pipeline:pp=1,tp=2"),
@@ -62,8 +62,8 @@ CLOSED = [
 ]
 
 
-@pytest.mark.parametrize(("name", "text"), CLOSED)
-def test_the_closed_form_is_the_simulation(name, text):
+@pytest.mark.parametrize(("name", "text"), COST_CASES)
+def test_cost_model_matches_simulation(name, text):
     run = Run(workload=model(name), cluster="ethernet-10g", workers=4, strategy=text, batch=32)
     closed, simulated = run.predict(), run.predict(simulate=True)
     assert closed.step_time == pytest.approx(simulated.step_time, rel=0.03)
@@ -72,47 +72,60 @@ def test_the_closed_form_is_the_simulation(name, text):
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_shapes_take_the_time_and_bytes_of_pytorchs_own_schedule(schedule):
-    """After the first step; on shapes a stage does not wait until what it sent has left."""
+def test_meta_run_matches_pytorch_schedule_time_and_traffic(schedule):
+    """The first step is excluded. On meta tensors, a stage does not wait for its sends to complete."""
     found = []
     for meta in (False, True):
-        main = Steps(parse(SCHEDULES[schedule]), Deep(depth=8), steps=3, batch=16)
-        step = mean_step(split(run(SimulatedEngine(), main, 2, meta=meta)))
+        main = StepRunner(parse(SCHEDULES[schedule]), DeepMLPTask(depth=8), steps=3, batch=16)
+        step = mean_step(break_down_run(run(SimulatedEngine(), main, 2, meta=meta)))
         found.append((step.step_time, step.bytes_sent, step.messages))
     (real, sent, messages), (shapes, also_sent, also_messages) = found
     assert (sent, messages) == (also_sent, also_messages)
     assert shapes == pytest.approx(real, rel=0.25)
 
 
-def test_zero_bubble_fills_what_1f1b_leaves():
-    """Half of the work of backward is there for a stage that would wait."""
-    workload, place = task_workload(Deep(depth=8, width=512)), Placement(CLUSTER, 4)
+def test_zero_bubble_has_smaller_bubble_than_1f1b():
+    """Weight gradients, half of backward, fill the time in which a stage would wait."""
+    workload, place = task_workload(DeepMLPTask(depth=8, width=512)), Placement(CLUSTER, 4)
     plain, filled = (parse(f"pipeline:schedule={name}").cost(workload, place, 8192) for name in ("1f1b", "zero_bubble"))
     assert filled.bubble < 0.8 * plain.bubble
     assert filled.compute == pytest.approx(plain.compute, rel=0.01)
-    assert [action.kind for action in rows("zero_bubble", 3, 3, 3)[2]] == ["F", "I", "F", "I", "F", "I", "W", "W", "W"]
+    assert [action.kind for action in actions_by_stage("zero_bubble", 3, 3, 3)[2]] == [
+        "F",
+        "I",
+        "F",
+        "I",
+        "F",
+        "I",
+        "W",
+        "W",
+        "W",
+    ]
 
 
-def test_a_stage_has_its_part_of_the_model():
-    workload = task_workload(Deep(depth=8, width=64))
+def test_stage_memory_covers_only_its_blocks():
+    workload = task_workload(DeepMLPTask(depth=8, width=64))
     whole, staged = (
         parse(text).cost(workload, Placement(CLUSTER, workers), 64).memory
         for text, workers in (("single", 1), ("pipeline:schedule=gpipe", 4))
     )
     assert staged["parameters"] == pytest.approx(whole["parameters"] / 4, rel=0.35)
     early = parse("pipeline").cost(workload, Placement(CLUSTER, 4), 64).memory
-    assert early["activations"] < staged["activations"]  # fewer micro-batches are under way
+    assert early["activations"] < staged["activations"]  # fewer micro-batches are in flight
 
 
-def test_a_loss_that_is_not_finite_stops_all_stages():
-    task, ends = poisoned(Deep(), 20), {}
-    main = Training(strategy=parse("pipeline:pp=2"), task=task, steps=5, batch=12)
-    main = Training(
-        strategy=main.strategy.planned(task_workload(task), Placement(CLUSTER, 2), 12), task=task, steps=5, batch=12
+def test_nonfinite_loss_stops_all_stages():
+    task, ends = with_infinite_target(DeepMLPTask(), 20), {}
+    main = Trainer(strategy=parse("pipeline:pp=2"), task=task, steps=5, batch=12)
+    main = Trainer(
+        strategy=main.strategy.resolve_options(task_workload(task), Placement(CLUSTER, 2), 12),
+        task=task,
+        steps=5,
+        batch=12,
     )
 
     def each(ctx):
-        with pytest.raises(NotFinite) as caught:
+        with pytest.raises(NonFiniteLossError) as caught:
             main(ctx)
         ends[ctx.rank] = caught.value.step
 
@@ -120,7 +133,7 @@ def test_a_loss_that_is_not_finite_stops_all_stages():
     assert ends[0] == ends[1]
 
 
-def test_what_cannot_be_cut():
+def test_invalid_layout_raises():
     with pytest.raises(StrategyError, match="6 workers make no whole pipelines of pp=4"):
         parse("pipeline:pp=4").roles(6)
     with pytest.raises(StrategyError, match="virtual_stages=2 with schedule=1f1b"):
@@ -130,4 +143,4 @@ def test_what_cannot_be_cut():
     with pytest.raises(StrategyError, match=r"t5-small has 3 part\(s\) between which one tensor is handed on"):
         Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:pp=16").predict()
     with pytest.raises(StrategyError, match=r"needs a multiple of 4 equal micro-batches"):
-        micro_batches_for("interleaved", 4, [6], 8)
+        choose_num_microbatches("interleaved", 4, [6], 8)

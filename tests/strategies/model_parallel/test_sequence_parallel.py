@@ -1,4 +1,4 @@
-"""Tensor parallelism that shares out positions, too: which blocks can, and the same numbers, bytes and times."""
+"""Tests of sequence parallelism: eligible blocks, numerical equivalence, traffic and time."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -10,15 +10,15 @@ from torch.nn import functional as F
 
 from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks.data import DealtBatches
-from geartrain.perf.memory import highest
-from geartrain.perf.workload.spec import SequenceBlock, Split
-from geartrain.perf.workload.split import shared_blocks, split_workload
+from geartrain.models.tasks.data import ShardedBatches
+from geartrain.perf.memory import peak_bytes_at
+from geartrain.perf.workload.spec import SequenceBlock, TPPair
+from geartrain.perf.workload.tp_sharding import sequence_parallel_blocks, shard_workload
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batch, Batches, Task
 from tests.conformance.cases import SIMULATED
-from tests.conformance.harness import Steps, run, sent_per_step, train
-from tests.strategies.model_parallel.test_tensor_parallel import model, step
+from tests.conformance.harness import StepRunner, run, sent_per_step, train
+from tests.strategies.model_parallel.test_tensor_parallel import model, trace_workload
 
 TEXT = "tensor_parallel:tp=2,sequence_parallel=true"
 
@@ -36,7 +36,7 @@ class Norm(nn.Module):
 
 
 class Attention(nn.Module):
-    """Two heads, as models of Hugging Face write them: by the shape of what comes in."""
+    """Two-head attention in Hugging Face style, which reshapes by the shape of its input."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class Layer(nn.Module):
 
 
 class Decoder(nn.Module):
-    """Angles are worked out from the hidden states' shape, outside of the layers."""
+    """Decoder that computes RoPE angles from the hidden states' shape, outside the layers."""
 
     def __init__(self, width: int, depth: int) -> None:
         super().__init__()
@@ -91,7 +91,7 @@ class Decoder(nn.Module):
 
 
 @dataclass(frozen=True)
-class Words(Task):
+class RandomTokensTask(Task):
     """Predict random words."""
 
     name = "words"
@@ -115,36 +115,36 @@ class Words(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         words = torch.randint(11, (32, self.length), generator=torch.Generator().manual_seed(1))
-        return DealtBatches(words, words.roll(1, 1), rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(words, words.roll(1, 1), rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
-def test_a_transformers_blocks_and_its_last_norm_treat_positions_apart(name):
-    blocks = step(model(name)).sequence
-    assert [(block.module, block.after, block.whole) for block in blocks] == [
+def test_transformer_blocks_and_final_norm_are_sequence_parallel(name):
+    blocks = trace_workload(model(name)).sequence_blocks
+    assert [(block.module, block.producer, block.needs_full_output) for block in blocks] == [
         ("block0", "", False),
         ("block1", "block0", False),
         ("norm", "block1", True),
     ]
 
 
-def test_a_model_written_as_those_of_hugging_face_learns_as_with_one_process():
-    """Two groups of two, whose weights are those of two workers with whole models."""
-    split, plain = (train(SIMULATED, parse(text), Words(), n) for text, n in ((TEXT, 4), ("synchronous", 2)))
+def test_hugging_face_style_model_matches_synchronous():
+    """Compare two TP groups of two ranks with two unsharded workers."""
+    split, plain = (train(SIMULATED, parse(text), RandomTokensTask(), n) for text, n in ((TEXT, 4), ("synchronous", 2)))
     for worker in range(4):
         assert split[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-5)
         torch.testing.assert_close(split[worker]["weights"], plain[0]["weights"], rtol=1e-4, atol=1e-5)
 
 
-def test_shapes_take_the_bytes_and_the_time_of_numbers():
-    main = Steps(parse(TEXT), Words(), steps=2, batch=8)
+def test_meta_run_matches_real_tensor_traffic_and_time():
+    main = StepRunner(parse(TEXT), RandomTokensTask(), steps=2, batch=8)
     numbers, shapes = (run(SIMULATED, main, 2, meta=meta) for meta in (False, True))
     assert sent_per_step(numbers, 2) == sent_per_step(shapes, 2)
     taken = [[mark.end - mark.begin for mark in record.logs[0].steps] for record in (numbers, shapes)]
     assert taken[0] == pytest.approx(taken[1], rel=1e-6)
 
 
-def test_the_closed_form_is_the_simulation():
+def test_cost_model_matches_simulation():
     run = Run(workload=model("llama"), cluster="ethernet-10g", workers=4, strategy=TEXT, batch=8)
     closed, simulated = run.predict(), run.predict(simulate=True)
     assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
@@ -152,33 +152,38 @@ def test_the_closed_form_is_the_simulation():
     assert closed.messages_per_rank == simulated.messages_per_rank
 
 
-def test_less_is_computed_and_kept():
-    whole = step(model("llama"))
-    plain, shared = (split_workload(whole, 4, sequence) for sequence in (False, True))
+def test_sequence_parallel_reduces_compute_and_activations():
+    whole = trace_workload(model("llama"))
+    plain, shared = (shard_workload(whole, 4, sequence) for sequence in (False, True))
     norms = [sum(one.activation for one in each.layers if "norm" in one.name) for each in (plain, shared)]
     assert norms[1] == norms[0] / 4
-    assert highest(shared.memory.backward_kept, 64) < 0.8 * highest(plain.memory.backward_kept, 64)
+    assert peak_bytes_at(shared.memory.backward_kept, 64) < 0.8 * peak_bytes_at(plain.memory.backward_kept, 64)
     assert shared.parameters == plain.parameters
 
 
-def test_models_without_a_sequence_and_lengths_that_do_not_fit():
-    main = Steps(parse("tensor_parallel:sequence_parallel=true"), Words(length=5), steps=1, batch=8)
+def test_indivisible_or_missing_sequence_raises():
+    main = StepRunner(parse("tensor_parallel:sequence_parallel=true"), RandomTokensTask(length=5), steps=1, batch=8)
     with pytest.raises(StrategyError, match="words has sequences of 5 positions, which 2 workers cannot share evenly"):
         run(SIMULATED, main, 2)
     with pytest.raises(StrategyError, match="digits has no blocks that treat the positions of a sequence apart"):
         Run(task="digits", cluster="ethernet-10g", workers=2, strategy=TEXT).predict()
 
 
-def test_what_comes_after_a_block_that_stays_whole_starts_anew():
+def test_unsharded_block_ends_sequence_parallel_region():
     """The second of three blocks has heads that two workers cannot share."""
-    splits = [Split(columns=(f"{at}.up",), rows=(f"{at}.down",), pieces=pieces) for at, pieces in enumerate((8, 3, 8))]
-    blocks = [SequenceBlock(module=str(at), positions=6, width=8, after=str(at - 1)) for at in range(3)]
-    found = shared_blocks("words", blocks, splits, 2)
-    assert [(block.module, block.after, block.whole) for block in found] == [("0", "", True), ("2", "", False)]
+    splits = [
+        TPPair(columns=(f"{at}.up",), rows=(f"{at}.down",), num_slices=pieces) for at, pieces in enumerate((8, 3, 8))
+    ]
+    blocks = [SequenceBlock(module=str(at), seq_len=6, hidden_size=8, producer=str(at - 1)) for at in range(3)]
+    found = sequence_parallel_blocks("words", blocks, splits, 2)
+    assert [(block.module, block.producer, block.needs_full_output) for block in found] == [
+        ("0", "", True),
+        ("2", "", False),
+    ]
 
 
-class Partly(Words):
-    """Norms and queries are not trained, and two blocks share a map."""
+class PartlyFrozenTask(RandomTokensTask):
+    """Task with frozen norms and queries, and a linear layer tied between two blocks."""
 
     def model(self, seed: int) -> nn.Module:
         model = super().model(seed)
@@ -188,9 +193,11 @@ class Partly(Words):
         return model
 
 
-@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # its scores are a view
+@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # its logits are a view
 @pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "fsdp:tp=2"])
-def test_what_is_frozen_or_shared_stays_so(text):
-    found, plain = (train(SIMULATED, parse(one), Partly(), n, steps=2) for one, n in ((text, 4), ("synchronous", 2)))
+def test_frozen_and_tied_parameters_are_preserved(text):
+    found, plain = (
+        train(SIMULATED, parse(one), PartlyFrozenTask(), n, steps=2) for one, n in ((text, 4), ("synchronous", 2))
+    )
     for mine, whole in zip(found[0]["weights"], plain[0]["weights"], strict=True):
         assert mine.allclose(whole, atol=1e-6)

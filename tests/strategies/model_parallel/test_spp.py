@@ -1,4 +1,4 @@
-"""What must hold for SPP, item by item of its card; and what its pipelines give, beside those of PyTorch."""
+"""Tests of SPP's scheduler, partitioner and device order, and of its pipelines against PyTorch's."""
 
 import functools
 import itertools
@@ -11,11 +11,16 @@ import torch
 from torch import nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
-from geartrain.common.errors import GeartrainError, NotFinite, StrategyError, TaskError
-from geartrain.distributed.parallel.schedules import Block, ScheduleTable
+from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError
+from geartrain.distributed.parallel.schedules import ScheduleOp, ScheduleTable
 from geartrain.distributed.parallel.uneven.device_order import min_cut_order
-from geartrain.distributed.parallel.uneven.list_scheduling import Channel, Times, list_order, replay
-from geartrain.distributed.parallel.uneven.partitioner import UniformPrices, partition
+from geartrain.distributed.parallel.uneven.list_scheduling import (
+    ChannelTimes,
+    MicrobatchTimes,
+    list_schedule,
+    time_schedule,
+)
+from geartrain.distributed.parallel.uneven.partitioner import UniformStageCosts, partition_stages
 from geartrain.distributed.parallel.uneven.stage_plan import parse_plan
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.characters import Characters
@@ -25,41 +30,52 @@ from geartrain.perf.cluster import Placement
 from geartrain.perf.cluster.load import parse_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
-from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.spp import SPP
-from geartrain.strategies.model_parallel.spp.cost import PipelinePrices
-from geartrain.training.early_stopping import Targets
-from geartrain.training.trainer import Training
+from geartrain.strategies.model_parallel.spp.cost import SPPCostModel
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import real_engine
-from tests.conformance.harness import CLUSTER, Steps, plain_loop, planned, predicted, run, sent_per_step, train
-from tests.conformance.tasks import Chain, Golden
-from tests.distributed.parallel.pipelines import Deep, poisoned
+from tests.conformance.harness import (
+    CLUSTER,
+    StepRunner,
+    plain_loop,
+    predicted_traffic,
+    run,
+    sent_per_step,
+    train,
+    with_resolved_strategy,
+)
+from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
+from tests.distributed.parallel.pipelines import DeepMLPTask, with_infinite_target
 
 ENGINE = SimulatedEngine(Roofline())
 
 
 def times(forward, backward, channel=0.0, *, sums=None, duplex=False):
-    """Of stages with channels alike."""
-    channels = (Channel(channel, channel),) * (len(forward) - 1)
+    """Return the times of a pipeline whose channels are identical."""
+    channels = (ChannelTimes(channel, channel),) * (len(forward) - 1)
     sums = tuple(sums or (0.0,) * len(forward))
-    return Times(forward=tuple(forward), backward=tuple(backward), channels=channels, sums=sums, duplex=duplex)
+    return MicrobatchTimes(
+        forward=tuple(forward), backward=tuple(backward), channels=channels, all_reduce_times=sums, duplex=duplex
+    )
 
 
-# 1
+# List scheduling
 
 
-def test_worked_examples_of_list_ordering():
-    assert list_order(times([1] * 4, [2] * 4), 8).total == 33
-    assert list_order(times([1] * 2, [2] * 2, 0.5), 4).total == 16
-    assert list_order(times([1, 2, 1], [2, 4, 2], 0.5), 6).total == 40
+def test_list_scheduling_matches_worked_examples():
+    assert list_schedule(times([1] * 4, [2] * 4), 8).total == 33
+    assert list_schedule(times([1] * 2, [2] * 2, 0.5), 4).total == 16
+    assert list_schedule(times([1, 2, 1], [2, 4, 2], 0.5), 6).total == 40
 
 
 def random_times(draw, stages, *, duplex):
-    channels = tuple(Channel(draw.uniform(0, 2), draw.uniform(0, 2)) for _ in range(stages - 1))
+    channels = tuple(ChannelTimes(draw.uniform(0, 2), draw.uniform(0, 2)) for _ in range(stages - 1))
     forward, backward, sums = (tuple(draw.uniform(0, 2) for _ in range(stages)) for _ in range(3))
-    return Times(forward=forward, backward=backward, channels=channels, sums=sums, duplex=duplex)
+    return MicrobatchTimes(forward=forward, backward=backward, channels=channels, all_reduce_times=sums, duplex=duplex)
 
 
 @pytest.mark.parametrize("duplex", [False, True])
@@ -68,24 +84,24 @@ def test_list_ordering_is_within_its_bounds(duplex):
     for _ in range(300):
         stages, count = draw.randint(2, 6), draw.randint(1, 16)
         given = random_times(draw, stages, duplex=duplex)
-        total = list_order(given, count).total
+        total = list_schedule(given, count).total
         assert count * given.bottleneck <= total + 1e-9
-        assert total <= given.bound(count) + 1e-9
+        assert total <= given.makespan_bound(count) + 1e-9
 
 
-# 2
+# Comparison with the optimal schedule
 
 
 def rows(stage, count):
-    """All orders of a stage's blocks in which micro-batches, which are alike, come in their order."""
+    """Yield every schedule of a stage that runs the interchangeable micro-batches in order."""
     for places in itertools.combinations(range(2 * count), count):
         row, forward, backward = [], 0, 0
         for index in range(2 * count):
             if index in places:
-                row.append(Block("F", stage, forward))
+                row.append(ScheduleOp("F", stage, forward))
                 forward += 1
             else:
-                row.append(Block("B", stage, backward))
+                row.append(ScheduleOp("B", stage, backward))
                 backward += 1
             if backward > forward:
                 break
@@ -99,8 +115,8 @@ def best_total(given, count):
     least = float("inf")
     for chosen in itertools.product(*(list(rows(stage, count)) for stage in range(stages))):
         try:
-            least = min(least, replay(ScheduleTable(chosen, stages, count), given).total)
-        except StrategyError:  # all wait
+            least = min(least, time_schedule(ScheduleTable(chosen, stages, count), given).total)
+        except StrategyError:  # deadlock
             continue
     return least
 
@@ -109,8 +125,8 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
     draw = random.Random(7)
     for stages, count in [(2, 2), (2, 3), (3, 2), (3, 3)] * 3:
         given = random_times(draw, stages, duplex=True)
-        best, total = best_total(given, count), list_order(given, count).total
-        assert best <= total + 1e-9 and total <= given.bound(count) + 1e-9
+        best, total = best_total(given, count), list_schedule(given, count).total
+        assert best <= total + 1e-9 and total <= given.makespan_bound(count) + 1e-9
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
@@ -118,19 +134,19 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
 def test_list_ordering_is_the_best_order_for_equal_stages(stages, count):
     for channel in (0.0, 0.5):
         given = times([1.0] * stages, [2.0] * stages, channel, duplex=True)
-        assert list_order(given, count).total == pytest.approx(best_total(given, count))
+        assert list_schedule(given, count).total == pytest.approx(best_total(given, count))
 
 
-# 3
+# Partitioning
 
 
-def random_prices(draw):
+def random_costs(draw):
     parts, devices = draw.randint(1, 6), draw.randint(1, 4)
     rates = [[0.0] * devices for _ in range(devices)]
     for a, b in itertools.combinations(range(devices), 2):
         rates[a][b] = rates[b][a] = draw.choice([1.0, 3.0, 10.0])
     numbers = ([float(draw.randint(1, 9)) for _ in range(parts)] for _ in range(5))
-    return UniformPrices(*numbers, rates)
+    return UniformStageCosts(*numbers, rates)
 
 
 def compositions(total, count):
@@ -139,14 +155,14 @@ def compositions(total, count):
 
 
 def objective(prices, order, sizes, replicas, count):
-    """M C + A of a partition, straight from the card's equations."""
+    """Compute a partition's objective M C + A directly from its definition."""
     bottleneck = summed = 0.0
     part = device = 0
     before = None
     for size, r in zip(sizes, replicas, strict=True):
         span, ranks = range(part, part + size), tuple(order[device : device + r])
-        bottleneck = max(bottleneck, sum(prices.work(span, ranks)))
-        summed = max(summed, prices.gradient_sum(span, ranks))
+        bottleneck = max(bottleneck, sum(prices.compute_times(span, ranks)))
+        summed = max(summed, prices.all_reduce_time(span, ranks))
         if before:
             channel = prices.channel(part, before, ranks)
             bottleneck = max(bottleneck, channel.forward + channel.backward)
@@ -157,91 +173,93 @@ def objective(prices, order, sizes, replicas, count):
 def test_dynamic_programming_equals_exhaustive_search():
     draw = random.Random(1)
     for _ in range(40):
-        prices, count = random_prices(draw), draw.randint(1, 8)
-        order = min_cut_order(prices.rates)
-        for stages in range(1, min(prices.num_parts, prices.num_devices) + 1):
-            plan, found = partition(prices, order, stages, count)
+        prices, count = random_costs(draw), draw.randint(1, 8)
+        order = min_cut_order(prices.bandwidths)
+        for stages in range(1, min(prices.num_blocks, prices.num_devices) + 1):
+            plan, found = partition_stages(prices, order, stages, count)
             least = min(
                 objective(prices, order, sizes, replicas, count)
                 for used in range(stages, prices.num_devices + 1)
-                for sizes in compositions(prices.num_parts, stages)
+                for sizes in compositions(prices.num_blocks, stages)
                 for replicas in compositions(used, stages)
             )
             assert found == pytest.approx(least)
-            sizes, ranks = [s.parts[0] for s in plan.stages], [rank for s in plan.stages for rank in s.ranks]
+            sizes, ranks = [s.blocks_per_chunk[0] for s in plan.stages], [rank for s in plan.stages for rank in s.ranks]
             replicas = [len(stage.ranks) for stage in plan.stages]
             assert sorted(ranks) == sorted(order[: len(ranks)])
             assert objective(prices, order, sizes, replicas, count) == pytest.approx(found)
 
 
 def test_without_replicas_every_stage_has_one_device():
-    prices = UniformPrices([1.0] * 4, [2.0] * 4, [0.0] * 4, [0.0] * 4, [1.0] * 4, equal_rates(4))
-    plan, _ = partition(prices, range(4), 2, 8, replicate=False)
+    prices = UniformStageCosts([1.0] * 4, [2.0] * 4, [0.0] * 4, [0.0] * 4, [1.0] * 4, equal_bandwidths(4))
+    plan, _ = partition_stages(prices, range(4), 2, 8, replicate=False)
     assert str(plan) == "2@0/2@1"
-    plan, _ = partition(prices, range(4), 2, 8, idle=False)
+    plan, _ = partition_stages(prices, range(4), 2, 8, allow_idle=False)
     assert sum(len(stage.ranks) for stage in plan.stages) == 4
 
 
-# 4
+# Device order
 
 
-def equal_rates(devices, rate=5.0):
+def equal_bandwidths(devices, rate=5.0):
     return [[0.0 if a == b else rate for b in range(devices)] for a in range(devices)]
 
 
-def island_rates(islands, fast=10.0, slow=1.0):
-    """Rates between devices, given the island of each."""
+def island_bandwidths(islands, fast=10.0, slow=1.0):
+    """Return the bandwidth matrix, given each device's island."""
     return [[0.0 if a == b else fast if one == other else slow for b, other in enumerate(islands)]
             for a, one in enumerate(islands)]  # fmt: skip
 
 
-def test_order_of_equal_devices_stays_and_does_not_matter():
-    assert min_cut_order(equal_rates(6)) == tuple(range(6))
-    prices = UniformPrices([1.0, 2.0, 3.0, 1.0], [2.0, 3.0, 5.0, 2.0], [4.0] * 4, [4.0] * 4, [6.0] * 4, equal_rates(4))
-    found = {partition(prices, order, 3, 6)[1] for order in itertools.permutations(range(4))}
+def test_homogeneous_device_order_is_unchanged_and_irrelevant():
+    assert min_cut_order(equal_bandwidths(6)) == tuple(range(6))
+    prices = UniformStageCosts(
+        [1.0, 2.0, 3.0, 1.0], [2.0, 3.0, 5.0, 2.0], [4.0] * 4, [4.0] * 4, [6.0] * 4, equal_bandwidths(4)
+    )
+    found = {partition_stages(prices, order, 3, 6)[1] for order in itertools.permutations(range(4))}
     assert len(found) == 1
 
 
 @pytest.mark.parametrize("islands", ["aabb", "abab", "abbaab", "aaabbbb", "abababababababab"])
 @pytest.mark.parametrize("slow", [0.1, 4.0])
-def test_islands_stay_together(islands, slow):
-    """Sixteen devices go by Stoer and Wagner's cut, which for a wire not much slower peels off devices one by one."""
-    order = min_cut_order(island_rates(islands, slow=slow))
+def test_device_order_keeps_islands_contiguous(islands, slow):
+    """Sixteen devices use Stoer-Wagner, which peels off single devices if links differ only slightly."""
+    order = min_cut_order(island_bandwidths(islands, slow=slow))
     assert sorted(order) == list(range(len(islands)))
     assert sum(islands[a] != islands[b] for a, b in itertools.pairwise(order)) == 1
 
 
-def test_ends_that_touch_have_a_fast_wire():
-    """Two pairs; between 1 and 2 the wire is the fastest of the slow ones."""
+def test_islands_are_joined_at_fastest_link():
+    """There are two pairs of devices, and one link between the pairs is faster than the others."""
     rates = [[0, 9, 1, 1], [9, 0, 1, 2], [1, 1, 0, 9], [1, 2, 9, 0]]
     assert min_cut_order(rates) == (0, 1, 3, 2)
 
 
-# 5
+# Special cases
 
 
 def test_one_device_computes_all_micro_batches_one_after_another():
-    assert list_order(times([3.0], [5.0]), 7).total == 7 * 8
-    prices = UniformPrices([1.0, 2.0], [2.0, 3.0], [1.0] * 2, [1.0] * 2, [1.0] * 2, [[0.0]])
-    assert partition(prices, (0,), 1, 7)[1] == 7 * 8
+    assert list_schedule(times([3.0], [5.0]), 7).total == 7 * 8
+    prices = UniformStageCosts([1.0, 2.0], [2.0, 3.0], [1.0] * 2, [1.0] * 2, [1.0] * 2, [[0.0]])
+    assert partition_stages(prices, (0,), 1, 7)[1] == 7 * 8
 
 
 def test_one_stage_on_all_devices_is_data_parallelism():
-    prices = UniformPrices([4.0, 4.0], [8.0, 8.0], [1.0] * 2, [1.0] * 2, [10.0] * 2, equal_rates(4))
-    plan, found = partition(prices, range(4), 1, 2, idle=False)
+    prices = UniformStageCosts([4.0, 4.0], [8.0, 8.0], [1.0] * 2, [1.0] * 2, [10.0] * 2, equal_bandwidths(4))
+    plan, found = partition_stages(prices, range(4), 1, 2, allow_idle=False)
     assert str(plan) == "2@0+1+2+3"
     assert found == 2 * 24 / 4 + 2 * 3 / 4 * 20 / 5
 
 
-def test_thirty_layers_on_four_stages():
+def test_partition_places_thirty_layers_on_four_stages():
     draw = random.Random(3)
     numbers = [[draw.uniform(1, 2) for _ in range(30)] for _ in range(5)]
-    plan, _ = partition(UniformPrices(*numbers, equal_rates(4, 50.0)), range(4), 4, 8)
-    placed = [part for span in plan.pieces for part in span]
+    plan, _ = partition_stages(UniformStageCosts(*numbers, equal_bandwidths(4, 50.0)), range(4), 4, 8)
+    placed = [part for span in plan.chunks for part in span]
     assert placed == list(range(30)) and len(plan.stages) == 4
 
 
-# 6
+# Training
 
 PLANS = [
     ("spp:plan=6@0", 1),
@@ -259,18 +277,18 @@ PLANS = [
 
 
 @pytest.mark.parametrize(("text", "workers"), PLANS)
-def test_every_plan_gives_the_weights_of_one_process_and_sends_what_the_cost_says(text, workers):
+def test_every_plan_matches_single_process_and_predicted_traffic(text, workers):
     """Micro-batches of unequal sizes too, and replicas with unequal shares; float64, so that only rounding differs."""
-    record = run(ENGINE, Steps(parse(text), Deep(), steps=5, batch=16), workers)
-    assert sent_per_step(record, 5, 1) == list(predicted(parse(text), Deep(), workers, batch=16))
+    record = run(ENGINE, StepRunner(parse(text), DeepMLPTask(), steps=5, batch=16), workers)
+    assert sent_per_step(record, 5, 1) == list(predicted_traffic(parse(text), DeepMLPTask(), workers, batch=16))
     results = record.results
-    losses = plain_losses(Deep(), steps=5, batch=16)
+    losses = plain_losses(DeepMLPTask(), steps=5, batch=16)
     for result in results:
-        for mine, plain in zip(result["weights"], plain_loop(Deep(), steps=5, batch=16), strict=True):
+        for mine, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=5, batch=16), strict=True):
             torch.testing.assert_close(mine, plain, rtol=1e-10, atol=1e-10)
-    first = parse(text).planned(task_workload(Deep()), Placement(CLUSTER, workers), 16)
+    first = parse(text).resolve_options(task_workload(DeepMLPTask()), Placement(CLUSTER, workers), 16)
     stage = first.plan.split("/")[0].split("@")[1]
-    if "+" not in stage:  # who has the whole batch has its mean loss
+    if "+" not in stage:  # an unreplicated stage reports the full batch's mean loss
         assert results[int(stage)]["losses"] == pytest.approx(losses)
 
 
@@ -286,28 +304,28 @@ def plain_losses(task, *, steps, batch):
     return losses
 
 
-def test_whole_numbers_are_exact_on_one_worker():
-    result = train(ENGINE, SPP(), Chain(), 1)[0]
-    assert all(map(torch.equal, result["weights"], plain_loop(Golden(), steps=4, batch=8)))
+def test_single_worker_is_exact_on_integers():
+    result = train(ENGINE, SPP(), SequentialIntegerGradTask(), 1)[0]
+    assert all(map(torch.equal, result["weights"], plain_loop(IntegerGradTask(), steps=4, batch=8)))
 
 
 @pytest.mark.multi
 @pytest.mark.parametrize("text", ["spp:plan=2@0+1/4@2", "spp:plan=2.1@0/1.2@1,schedule=interleaved,virtual_stages=2"])
 def test_real_processes_give_the_weights_of_one_process(text):
     workers = 3 if "+" in text else 2
-    for result in train(real_engine(), parse(text), Deep(), workers, steps=3, batch=16):
-        for mine, plain in zip(result["weights"], plain_loop(Deep(), steps=3, batch=16), strict=True):
+    for result in train(real_engine(), parse(text), DeepMLPTask(), workers, steps=3, batch=16):
+        for mine, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=3, batch=16), strict=True):
             torch.testing.assert_close(mine, plain, rtol=1e-10, atol=1e-10)
 
 
 @dataclass(frozen=True)
-class Stock:
+class PyTorchPipeline:
     """`main(ctx)`: the same pipeline by torch.distributed.pipelining, one half of the model on each of two ranks."""
 
     schedule: str
 
     def __call__(self, ctx):
-        task = Deep()
+        task = DeepMLPTask()
         layers = list(task.model(0).children())
         half = nn.Sequential(*layers[3 * ctx.rank : 3 * ctx.rank + 3])
         stage = PipelineStage(half, ctx.rank, 2, ctx.device, group=ctx.workers)
@@ -323,25 +341,25 @@ class Stock:
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
-def test_tables_give_the_weights_of_pytorch_pipelines(schedule):
-    stock = ENGINE.run(Stock(schedule), CLUSTER, workers=2).results
-    mine = train(ENGINE, parse(f"spp:plan=3@0/3@1,schedule={schedule}"), Deep(), 2, steps=4, batch=16)[0]
+def test_schedules_match_pytorch_pipeline_weights(schedule):
+    stock = ENGINE.run(PyTorchPipeline(schedule), CLUSTER, workers=2).results
+    mine = train(ENGINE, parse(f"spp:plan=3@0/3@1,schedule={schedule}"), DeepMLPTask(), 2, steps=4, batch=16)[0]
     for one, other in zip(mine["weights"], [*stock[0], *stock[1]], strict=True):
         torch.testing.assert_close(one, other, rtol=1e-13, atol=1e-13)
 
 
-# 7
+# Trends
 
 
 def advantage(slow):
-    """Time of the best plan in the order as devices are numbered / in the order of SPP: two islands, mixed up."""
+    """Return the speedup of SPP's device order over rank order, for two interleaved islands."""
     numbers = ([4.0] * 8, [8.0] * 8, [6.0] * 8, [6.0] * 8, [6.0] * 8)
-    prices = UniformPrices(*numbers, island_rates("abab", slow=slow))
-    return best(prices, range(4)) / best(prices, min_cut_order(prices.rates))
+    prices = UniformStageCosts(*numbers, island_bandwidths("abab", slow=slow))
+    return best(prices, range(4)) / best(prices, min_cut_order(prices.bandwidths))
 
 
 def best(prices, order):
-    return min(partition(prices, order, stages, 8, idle=False)[1] for stages in range(1, 5))
+    return min(partition_stages(prices, order, stages, 8, allow_idle=False)[1] for stages in range(1, 5))
 
 
 def test_a_slower_link_makes_the_order_of_devices_matter_more():
@@ -350,17 +368,17 @@ def test_a_slower_link_makes_the_order_of_devices_matter_more():
     assert found == sorted(found) and found[-1] > 1.2
 
 
-def test_many_micro_batches_hide_what_fills_and_drains():
+def test_many_microbatches_amortize_fill_and_drain():
     given = times([1.0, 2.0, 1.5], [2.0, 4.0, 3.0], 0.7, sums=[3.0, 1.0, 0.0])
-    ratios = [list_order(given, count).total / (count * given.bottleneck) for count in (1, 4, 16, 64, 256)]
+    ratios = [list_schedule(given, count).total / (count * given.bottleneck) for count in (1, 4, 16, 64, 256)]
     assert ratios == sorted(ratios, reverse=True) and ratios[-1] < 1.02
 
 
-# The closed form, and the loop around it
+# Cost model and training loop
 
 
 def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
-    """A cluster of one wire for every pair of workers: fast ones within a place, slow ones between."""
+    """Return a cluster with one link per pair of workers: fast within a site, slow between sites."""
     rates = [["-" if a == b else fast if one == other else slow for b, other in enumerate(places)]
              for a, one in enumerate(places)]  # fmt: skip
     latencies = [["-" if a == b else "50 us" for b in range(len(places))] for a in range(len(places))]
@@ -384,23 +402,25 @@ def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
     ],
 )
 @pytest.mark.parametrize("places", ["aaaa", "abba"])
-def test_simulated_steps_take_what_the_closed_form_says(text, workers, places):
-    """To 2 %, where each pair has a wire of its own: wires that are shared are not in the form.
+def test_cost_model_matches_simulation(text, workers, places):
+    """They agree to 2 % if each pair has its own link; the cost model ignores shared links.
 
     Also, micro-batches add gradients up from the second on, and a stage begins its next step when it can.
     """
     place = Placement(sites(*places), workers)
-    assert simulated_time(parse(text), place) == pytest.approx(form_of(parse(text), place), rel=0.02)
+    assert simulated_time(parse(text), place) == pytest.approx(predicted_time(parse(text), place), rel=0.02)
 
 
-def form_of(strategy, place):
+def predicted_time(strategy, place):
     return strategy.cost(traced(), place, 128).step_time
 
 
 def simulated_time(strategy, place):
-    main = Training(strategy=strategy, task=Digits(hidden_size=256), steps=4, batch=128, evaluate=False)
+    main = Trainer(strategy=strategy, task=Digits(hidden_size=256), steps=4, batch=128, evaluate=False)
     workers, cluster = place.num_workers, place.cluster
-    return mean_step(split(ENGINE.run(planned(main, cluster, workers), cluster, workers=workers))).step_time
+    return mean_step(
+        break_down_run(ENGINE.run(with_resolved_strategy(main, cluster, workers), cluster, workers=workers))
+    ).step_time
 
 
 @functools.cache
@@ -408,64 +428,72 @@ def traced():
     return task_workload(Digits(hidden_size=256))
 
 
-def test_an_order_of_ones_own_says_how_many_stages_there_are():
-    strategy = parse("spp:order=F2B2/FBFB,num_microbatches=2").planned(task_workload(Deep()), Placement(CLUSTER, 3), 8)
+def test_explicit_order_determines_stage_count():
+    strategy = parse("spp:order=F2B2/FBFB,num_microbatches=2").resolve_options(
+        task_workload(DeepMLPTask()), Placement(CLUSTER, 3), 8
+    )
     assert len(parse_plan(strategy.plan).stages) == 2 and strategy.order == "F2B2/FBFB"
 
 
-def test_workers_alike_are_priced_once_and_the_slowest_replica_counts():
+def test_identical_workers_are_cached_and_slowest_replica_counts():
     slow = CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node=1, speed=0.5),))})
-    prices = PipelinePrices(task_workload(Deep()), Placement(slow, 4), 16, 4, Roofline())
-    quick, half, both = (prices.work(range(2), ranks) for ranks in ((0,), (1,), (2, 1)))
-    assert prices.work(range(2), (3,)) == quick and half == (2 * quick[0], 2 * quick[1])
-    assert both == PipelinePrices(task_workload(Deep()), Placement(slow, 4), 8, 4, Roofline()).work(range(2), (1,))
-    assert len(prices._known) == 4  # on a whole micro-batch, and on halves of it
+    prices = SPPCostModel(task_workload(DeepMLPTask()), Placement(slow, 4), 16, 4, Roofline())
+    quick, half, both = (prices.compute_times(range(2), ranks) for ranks in ((0,), (1,), (2, 1)))
+    assert prices.compute_times(range(2), (3,)) == quick and half == (2 * quick[0], 2 * quick[1])
+    assert both == SPPCostModel(task_workload(DeepMLPTask()), Placement(slow, 4), 8, 4, Roofline()).compute_times(
+        range(2), (1,)
+    )
+    assert len(prices._time_cache) == 4  # on a whole micro-batch, and on halves of it
 
 
-def test_memory_is_that_of_the_whole_model_and_of_one_stage_of_the_rest():
-    memory = parse("spp:plan=2@0/4@1").cost(task_workload(Deep()), Placement(CLUSTER, 2), 16).memory
+def test_memory_is_full_parameters_plus_stage_state():
+    memory = parse("spp:plan=2@0/4@1").cost(task_workload(DeepMLPTask()), Placement(CLUSTER, 2), 16).memory
     stage = 8 * (4 * 30 - 18)  # parameters of the second stage, in float64
-    assert memory["parameters"] == 8 * sum(p.numel() for p in Deep().model(0).parameters())
+    assert memory["parameters"] == 8 * sum(p.numel() for p in DeepMLPTask().model(0).parameters())
     assert (memory["gradients"], memory["optimizer"]) == (stage, 2 * stage)
 
 
-def test_a_transformer_is_cut_where_the_cluster_says():
-    strategy = SPP(pp=3, num_microbatches=8).planned(task_workload(Characters()), Placement(CLUSTER, 3), 16)
+def test_transformer_plan_round_trips_and_is_stable():
+    strategy = SPP(pp=3, num_microbatches=8).resolve_options(task_workload(Characters()), Placement(CLUSTER, 3), 16)
     assert len(strategy.plan.split("/")) == 3 and parse(str(strategy)) == strategy
-    assert strategy.planned(task_workload(Characters()), Placement(CLUSTER, 3), 16) == strategy
+    assert strategy.resolve_options(task_workload(Characters()), Placement(CLUSTER, 3), 16) == strategy
 
 
-def test_a_pipeline_crosses_slow_wires_once():
-    """Two places with every second worker each; stages in the order of ranks would cross at every boundary."""
+def test_planned_pipeline_crosses_slow_links_once():
+    """Ranks alternate between two sites, so stages in rank order would cross at every boundary."""
     place, workload = Placement(sites(*"abab"), 4), traced()
     strategy, blind = SPP(pp=4, num_microbatches=8), SPP(pp=4, num_microbatches=8, device_order="given")
-    stages = parse_plan(strategy.planned(workload, place, 128).plan).stages
+    stages = parse_plan(strategy.resolve_options(workload, place, 128).plan).stages
     assert sum(a.ranks[0] % 2 != b.ranks[0] % 2 for a, b in itertools.pairwise(stages)) == 1
-    assert blind.planned(workload, place, 128).plan == "1@0/1@1/1@2/1@3"
-    form, simulated = ([seconds(one, place) for one in (blind, strategy)] for seconds in (form_of, simulated_time))
+    assert blind.resolve_options(workload, place, 128).plan == "1@0/1@1/1@2/1@3"
+    form, simulated = (
+        [seconds(one, place) for one in (blind, strategy)] for seconds in (predicted_time, simulated_time)
+    )
     assert simulated[0] / simulated[1] == pytest.approx(form[0] / form[1], rel=0.03)
     assert simulated[0] / simulated[1] > 1.2
 
 
-def test_evaluation_on_the_way_sees_all_stages():
+def test_mid_run_evaluation_sees_all_stages():
     strategy = parse("spp:pp=3,replicate=false")
-    main = Training(strategy=strategy, task=Deep(), steps=4, batch=16, targets=Targets(evaluate_every=2), seed=3)
+    main = Trainer(
+        strategy=strategy, task=DeepMLPTask(), steps=4, batch=16, targets=StoppingTargets(evaluate_every=2), seed=3
+    )
     result = run(ENGINE, main, 3).results[0]
-    model, batches, found = Deep().model(0), Deep().batches(0, 1, 16, 3), []
-    optimizer = Deep().optimizer(model.parameters())
+    model, batches, found = DeepMLPTask().model(0), DeepMLPTask().batches(0, 1, 16, 3), []
+    optimizer = DeepMLPTask().optimizer(model.parameters())
     for _ in range(4):
         optimizer.zero_grad()
-        Deep().loss(model, batches.take()).backward()
+        DeepMLPTask().loss(model, batches.take()).backward()
         optimizer.step()
-        found.append(Deep().metric(model)["error"])
+        found.append(DeepMLPTask().metric(model)["error"])
     assert [metrics["error"] for _, metrics in result["evaluations"]] == pytest.approx([found[1], found[3]])
     assert result["metric"]["error"] == pytest.approx(found[3])
 
 
 @pytest.mark.parametrize(("text", "workers"), [("spp:plan=2@0+1/4@2", 3), ("spp:plan=2@1/4@2", 4)])
-def test_a_loss_that_is_not_finite_stops_every_stage_in_the_same_step(text, workers):
+def test_nonfinite_loss_stops_all_stages_in_same_step(text, workers):
     """Workers without a stage stop too."""
-    order = Deep().batches(0, 1, 16, 3)
+    order = DeepMLPTask().batches(0, 1, 16, 3)
     bad = torch.randn(60, 3, generator=torch.Generator().manual_seed(1)).double()[0]  # sample 0 of the data
     step = next(k for k in range(3) if (order.take().inputs == bad).all(1).any())
     ends = {}
@@ -473,18 +501,18 @@ def test_a_loss_that_is_not_finite_stops_every_stage_in_the_same_step(text, work
     def main(ctx):
         try:
             ends[ctx.rank] = training(ctx)["stopped"]
-        except NotFinite as error:
+        except NonFiniteLossError as error:
             ends[ctx.rank] = error.step
 
-    task = poisoned(Deep(), 0)
+    task = with_infinite_target(DeepMLPTask(), 0)
     place = Placement(CLUSTER, workers)
-    strategy = parse(text).planned(task_workload(task), place, 16)
-    training = Training(strategy=strategy, task=task, steps=3, batch=16, seed=3)
+    strategy = parse(text).resolve_options(task_workload(task), place, 16)
+    training = Trainer(strategy=strategy, task=task, steps=3, batch=16, seed=3)
     ENGINE.run(main, CLUSTER, workers=workers)
     assert ends == dict.fromkeys(range(workers), step)
 
 
-# What is refused
+# Errors
 
 
 @pytest.mark.parametrize(
@@ -502,7 +530,7 @@ def test_a_loss_that_is_not_finite_stops_every_stage_in_the_same_step(text, work
         ("spp:plan=1@0+0", "names one twice"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(text, words):
+def test_conflicting_options_raise(text, words):
     with pytest.raises(StrategyError, match=words):
         parse(text)
 
@@ -519,19 +547,19 @@ def test_settings_that_contradict_each_other_are_refused(text, words):
         ("spp:pp=3", 2, 16, "3 stages need as many workers|cannot be laid"),
     ],
 )
-def test_plans_that_cannot_be_are_refused(text, workers, batch, words):
+def test_invalid_plans_raise(text, workers, batch, words):
     with pytest.raises(StrategyError, match=words):
-        parse(text).planned(task_workload(Deep()), Placement(CLUSTER, workers), batch)
+        parse(text).resolve_options(task_workload(DeepMLPTask()), Placement(CLUSTER, workers), batch)
 
 
-def test_models_that_are_no_chain_are_refused():
+def test_non_sequential_models_raise():
     with pytest.raises(StrategyError, match="not a chain of parts"):
-        SPP().planned(task_workload(Golden()), Placement(CLUSTER, 2), 8)
+        SPP().resolve_options(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
     with pytest.raises(GeartrainError, match="bound without a plan"):
-        ENGINE.run(Steps(SPP(), Deep(), 1, 8), CLUSTER, workers=2)
+        ENGINE.run(StepRunner(SPP(), DeepMLPTask(), 1, 8), CLUSTER, workers=2)
 
-    class Crossed(Deep):
-        def cuts(self):
+    class Crossed(DeepMLPTask):
+        def split_points(self):
             return ("0", "2", "1", "3", "4", "5")
 
     with pytest.raises(TaskError, match="are no chain"):

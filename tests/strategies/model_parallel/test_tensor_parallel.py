@@ -1,4 +1,4 @@
-"""Tensor parallelism on PyTorch's `parallelize_module`: what is split, and the same numbers, times and memory."""
+"""Tests of tensor parallelism on PyTorch's `parallelize_module`: sharding, losses, time and memory."""
 
 from dataclasses import replace
 
@@ -7,22 +7,22 @@ import torch
 from torch import nn
 
 from geartrain.api.run import Run
-from geartrain.common.errors import NotFinite, StrategyError
-from geartrain.models.settings import Settings
+from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.models.options import WorkloadOptions
 from geartrain.models.tasks import get_task
-from geartrain.models.tracing.model import Model, adamw, traced
-from geartrain.models.tracing.preset import class_loss
+from geartrain.models.tracing.model import Model, adamw, trace_model
+from geartrain.models.tracing.preset import classification_loss
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, llama
-from geartrain.perf.capture.tp_analysis import splits_and_blocks
-from geartrain.perf.memory import highest
-from geartrain.perf.workload.choices import checkpointed, with_master_weights
-from geartrain.perf.workload.split import split_workload
+from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
+from geartrain.perf.memory import peak_bytes_at
+from geartrain.perf.workload.tp_sharding import shard_workload
+from geartrain.perf.workload.transforms import with_activation_checkpointing, with_master_weights
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train
-from tests.conformance.tasks import Exploding
+from tests.conformance.tasks import InfiniteLossTask
 
 SIZES = {
     "gpt2": lambda: gpt2(GPT2Size(hidden_size=64, num_layers=2, num_heads=4, seq_len=32, vocab_size=100)),
@@ -36,23 +36,25 @@ def model(name, change=lambda module: None):
     with torch.device("meta"):
         module = SIZES[name]()
         change(module)
-    return Model(module=module, inputs=[torch.empty(1, 32, dtype=torch.long)], loss=class_loss, optimizer=adamw)
+    return Model(
+        module=module, inputs=[torch.empty(1, 32, dtype=torch.long)], loss=classification_loss, optimizer=adamw
+    )
 
 
-def step(found):
-    return traced(found, Settings(), name="small", source="made for tests")
+def trace_workload(found):
+    return trace_model(found, WorkloadOptions(), name="small", source="made for tests")
 
 
 @pytest.mark.parametrize("name", SIZES)
-def test_attention_is_split_by_heads_and_what_follows_by_features(name):
-    attention, maps = step(model(name)).splits[:2]
+def test_attention_is_sharded_by_heads_and_mlp_by_features(name):
+    attention, maps = trace_workload(model(name)).tp_pairs[:2]
     assert attention.columns == tuple(f"block0.attention.{part}" for part in ("query", "key", "value"))
-    assert (attention.rows, attention.pieces) == (("block0.attention.out",), 4)
-    assert maps.rows[0].endswith("narrow") and maps.pieces == {"gpt2": 256, "llama": 160}[name]
+    assert (attention.rows, attention.num_slices) == (("block0.attention.out",), 4)
+    assert maps.rows[0].endswith("narrow") and maps.num_slices == {"gpt2": 256, "llama": 160}[name]
 
 
 class Residual(nn.Module):
-    """What the first map returns is needed whole; the outputs of the third are normalised."""
+    """Model whose linear outputs are needed unsharded, by a residual addition and a layer norm."""
 
     def __init__(self):
         super().__init__()
@@ -64,18 +66,18 @@ class Residual(nn.Module):
         return self.fourth(self.norm(self.third(x)))
 
 
-def test_what_is_needed_whole_is_not_split():
+def test_layers_needing_full_outputs_are_not_sharded():
     with torch.device("meta"):
         module = Residual()
-        assert splits_and_blocks(module, lambda: module(torch.empty(3, 8)))[0] == ()
+        assert analyze_tensor_parallelism(module, lambda: module(torch.empty(3, 8)))[0] == ()
 
 
 @pytest.mark.parametrize("name", SIZES)
-def test_a_workers_part_is_the_step_of_a_model_with_smaller_maps(name):
-    whole = step(model(name))
+def test_sharded_workload_matches_model_with_smaller_layers(name):
+    whole = trace_workload(model(name))
 
     def smaller(module):
-        for split in whole.splits:
+        for split in whole.tp_pairs:
             for path in (*split.columns, *split.rows):
                 parent, _, last = path.rpartition(".")
                 linear = module.get_submodule(path)
@@ -83,29 +85,33 @@ def test_a_workers_part_is_the_step_of_a_model_with_smaller_maps(name):
                 taken, made = (taken, made // 2) if path in split.columns else (taken // 2, made)
                 setattr(module.get_submodule(parent), last, nn.Linear(taken, made, bias=linear.bias is not None))
 
-    real = step(model(name, smaller))
-    assert_alike(split_workload(whole, 2), real)
-    # What a block has that is computed again is known as one sum, so memory is too high: by half in a model of two
-    # blocks, by a third in one of twelve. docs/memory.md says so.
-    assert_alike(split_workload(checkpointed(whole, "blocks"), 2), checkpointed(real, "blocks"), memory=0.5)
+    real = trace_workload(model(name, smaller))
+    assert_workloads_match(shard_workload(whole, 2), real)
+    # Only the total of a block's recomputed activations is known, so memory is overestimated: by half with two blocks,
+    # by a third with twelve. See docs/memory.md.
+    assert_workloads_match(
+        shard_workload(with_activation_checkpointing(whole, "blocks"), 2),
+        with_activation_checkpointing(real, "blocks"),
+        memory=0.5,
+    )
     mixed = (with_master_weights(replace(each, element_size=2, dtype="bf16")) for each in (whole, real))
-    assert_alike(split_workload(next(mixed), 2), next(mixed))
+    assert_workloads_match(shard_workload(next(mixed), 2), next(mixed))
 
 
-def assert_alike(mine, real, memory=0.01):
+def assert_workloads_match(mine, real, memory=0.01):
     assert [parameter.shape for parameter in mine.parameters] == [parameter.shape for parameter in real.parameters]
     for field in ("flop", "bytes", "fixed_bytes"):
         for way in ("forward", "backward"):
             mine_sum, real_sum = (sum(getattr(one, f"{way}_{field}") for one in each.layers) for each in (mine, real))
             assert mine_sum == pytest.approx(real_sum, rel=1e-6), (way, field)
     for moment in ("forward", "backward_kept", "backward_fresh"):
-        mine_most, real_most = (highest(getattr(each.memory, moment), 64) for each in (mine, real))
+        mine_most, real_most = (peak_bytes_at(getattr(each.memory, moment), 64) for each in (mine, real))
         assert mine_most == pytest.approx(real_most, rel=memory), moment
     assert mine.memory.update == pytest.approx(real.memory.update, rel=0.01)
 
 
 @pytest.mark.parametrize("name", ["digits", "characters"])
-def test_the_losses_of_one_process(name):
+def test_losses_match_unsharded_training(name):
     """Two groups of two: sums are made in another order."""
     task = get_task(name)
     split, plain = (
@@ -117,7 +123,7 @@ def test_the_losses_of_one_process(name):
 
 
 @pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "tensor_parallel:tp=4"])
-def test_the_closed_form_is_the_simulation(text):
+def test_cost_model_matches_simulation(text):
     run = Run(workload=model("llama"), cluster="ethernet-10g", workers=4, strategy=text, batch=8)
     closed, simulated = run.predict(), run.predict(simulate=True)
     assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
@@ -125,22 +131,22 @@ def test_the_closed_form_is_the_simulation(text):
     assert closed.messages_per_rank == simulated.messages_per_rank
 
 
-def test_a_loss_that_is_not_finite_stops_all_groups():
-    """That of the second group, whose two workers see it themselves."""
-    training = Training(strategy=parse("tensor_parallel:tp=2"), task=Exploding(rank=1, step=2), steps=5, batch=6)
+def test_nonfinite_loss_stops_all_groups():
+    """The loss becomes non-finite in the second group, on both of its workers."""
+    training = Trainer(strategy=parse("tensor_parallel:tp=2"), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6)
     ends = {}
 
     def main(ctx):
         try:
             ends[ctx.rank] = training(ctx)["stopped"]
-        except NotFinite as error:
+        except NonFiniteLossError as error:
             ends[ctx.rank] = error.step
 
     SIMULATED.run(main, CLUSTER, workers=4)
     assert ends == dict.fromkeys(range(4), 2)
 
 
-def test_sizes_that_do_not_fit():
+def test_invalid_tp_size_raises():
     with pytest.raises(StrategyError, match="tp=1 splits nothing"):
         parse("tensor_parallel:tp=1")
     with pytest.raises(StrategyError, match="6 workers make no whole groups of tp=4"):

@@ -1,4 +1,4 @@
-"""A switch and its workers over a network that loses, doubles and reorders packets, as a schedule of draws says."""
+"""Runs a switch and its workers over a network that randomly drops, duplicates and reorders packets."""
 
 import heapq
 import math
@@ -10,8 +10,8 @@ from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 from geartrain.strategies.servers.switchml.protocol.timer import RetransmissionTimer
 
 
-class Lossy:
-    """Packets on their way. Every draw comes from one seeded stream.
+class LossyNetwork:
+    """Queue of packets in flight, with faults drawn from one seeded generator.
 
     Args:
         loss, copies: probability that a packet is lost, and that it comes twice.
@@ -34,7 +34,7 @@ class Lossy:
                     heapq.heappush(self.waiting, (self.now + delay, self.order, receiver, row[None].copy()))
 
     def next(self):
-        """(receiver, packet), or None when nothing is on its way."""
+        """Return the next (receiver, packet), or None if no packet is in flight."""
         if not self.waiting:
             return None
         self.now += 1
@@ -42,7 +42,7 @@ class Lossy:
 
 
 def aggregate(tensors, numbers, *, network, slots, width, switch=None, rounds=1, patience=20_000, look=None):
-    """The sums on every worker, of `rounds` tensors one after another; also all that was sent, and the longest window.
+    """Aggregate `rounds` tensors. Return each worker's sums, the packets sent and the largest window.
 
     Workers begin a tensor as soon as they have the one before, whatever the others do. Raises TimeoutError when it
     takes more than `patience` events.

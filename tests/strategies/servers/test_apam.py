@@ -1,4 +1,4 @@
-"""What the card of APAM says must hold, item by item."""
+"""Tests of APAM: update rule, server state, delays, speedup and accuracy."""
 
 import math
 import statistics
@@ -15,21 +15,21 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 from geartrain.strategies.servers.apam import APAM, AdaptiveUpdate
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance import harness
-from tests.conformance.tasks import Curve
+from tests.conformance.tasks import CurveFitTask
 
 CLUSTER = load_cluster("ethernet-1g")
 
 
 def run(text, task, workers, steps, *, batch=12):
     strategy = parse(text)
-    main = Training(strategy=strategy, task=task, steps=steps, batch=batch)
+    main = Trainer(strategy=strategy, task=task, steps=steps, batch=batch)
     return SimulatedEngine().run(main, CLUSTER, workers=workers, services=strategy.roles(workers).services)
 
 
 def serial(strategy, task, steps, batch):
-    """The weights after a loop that knows nothing of servers: the rule, tensor by tensor."""
+    """Return the weights after applying the update rule tensor by tensor, without a server."""
     model = task.model(0)
     parameters = list(model.parameters())
     m, v, vhat = ([torch.zeros_like(p) for p in parameters] for _ in range(3))
@@ -62,22 +62,22 @@ def serial(strategy, task, steps, batch):
     ],
 )
 def test_one_worker_is_serial_amsgrad_bit_for_bit(text):
-    mine = harness.train(SimulatedEngine(), parse(text), Curve(), 1, steps=8)[0]["weights"]
-    assert all(map(torch.equal, mine, serial(parse(text), Curve(), 8, 8)))
+    mine = harness.train(SimulatedEngine(), parse(text), CurveFitTask(), 1, steps=8)[0]["weights"]
+    assert all(map(torch.equal, mine, serial(parse(text), CurveFitTask(), 8, 8)))
 
 
-def test_without_a_maximum_it_is_adam():
+def test_adam_rule_matches_torch_adam():
     """torch's Adam puts eps elsewhere, so that a tiny one is needed for them to be the same rule."""
-    mine = harness.train(SimulatedEngine(), parse("apam:rule=adam,lr=0.01,eps=1e-30"), Curve(), 1, steps=8)
-    for a, b in zip(mine[0]["weights"], harness.plain_loop(Curve(rate=0.01), steps=8, batch=8), strict=True):
+    mine = harness.train(SimulatedEngine(), parse("apam:rule=adam,lr=0.01,eps=1e-30"), CurveFitTask(), 1, steps=8)
+    for a, b in zip(mine[0]["weights"], harness.plain_loop(CurveFitTask(rate=0.01), steps=8, batch=8), strict=True):
         torch.testing.assert_close(a, b, rtol=1e-4, atol=1e-5)
 
 
-def test_artificial_delay_of_one_model_is_serial():
+def test_artificial_delay_without_history_is_serial():
     """D = 1 model to draw from is max_delay = 0; and with more, the first gradient is at the only model there is."""
     assert APAM(max_delay=0) == APAM()
-    one = harness.train(SimulatedEngine(), parse("apam:max_delay=5"), Curve(), 1, steps=1)[0]["weights"]
-    assert all(map(torch.equal, one, serial(APAM(), Curve(), 1, 8)))
+    one = harness.train(SimulatedEngine(), parse("apam:max_delay=5"), CurveFitTask(), 1, steps=1)[0]["weights"]
+    assert all(map(torch.equal, one, serial(APAM(), CurveFitTask(), 1, 8)))
 
 
 # 2. and 3. The state lives at the master
@@ -115,20 +115,20 @@ def replay(strategy, x, log):
     ],
 )
 def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
-    """What the master of five workers was sent, in the order in which it took it, gives its model and its moments."""
-    log, update_with, masters = [], async_server.Server._update_with, []
+    """Replay five workers' gradients in the order in which the master applied them."""
+    log, update_with, masters = [], async_server.AsyncServerService._update_with, []
 
     def logged(server, group):
         if not masters:
             masters.append((server, server._flat.double()))
         log.append(server._pushed[group[0]].clone())
-        before = server._update.vhat.clone()
+        before = server._optimizer.vhat.clone()
         update_with(server, group)
-        assert (server._update.vhat >= before).all()
-        assert parse(text).rule != "amsgrad" or (server._update.vhat >= server._update.v).all()
+        assert (server._optimizer.vhat >= before).all()
+        assert parse(text).rule != "amsgrad" or (server._optimizer.vhat >= server._optimizer.v).all()
 
-    monkeypatch.setattr(async_server.Server, "_update_with", logged)
-    run(text, Curve(), 5, 6, batch=17)
+    monkeypatch.setattr(async_server.AsyncServerService, "_update_with", logged)
+    run(text, CurveFitTask(), 5, 6, batch=17)
     server, start = masters[0]
     assert len(log) == 30
     x, m, v, vhat = replay(parse(text), start, log)
@@ -138,10 +138,10 @@ def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
         parse(text).rule, {"m": m, "v": v, "vhat": vhat}
     )
     for name, expected in kept.items():
-        torch.testing.assert_close(getattr(server._update, name).double(), expected, rtol=1e-5, atol=1e-8)
+        torch.testing.assert_close(getattr(server._optimizer, name).double(), expected, rtol=1e-5, atol=1e-8)
 
 
-def test_the_state_follows_from_the_log_bit_for_bit():
+def test_server_state_resumes_exactly():
     """Saved after each gradient and loaded into another master, it gives the same bits as one that was never saved."""
     log = torch.randn(20, 7, generator=torch.Generator().manual_seed(1))
     x, y = torch.zeros(7), torch.zeros(7)
@@ -156,7 +156,7 @@ def test_the_state_follows_from_the_log_bit_for_bit():
 
 
 def test_workers_hold_no_moments():
-    results = harness.train(SimulatedEngine(), parse("apam"), Curve(), 2)
+    results = harness.train(SimulatedEngine(), parse("apam"), CurveFitTask(), 2)
     assert set(results[0]["state"][0]) == {"model", "past"}
     assert set(results[2]["state"]["update"]) == {"k", "m", "v", "vhat"}
 
@@ -165,7 +165,7 @@ def test_workers_hold_no_moments():
 
 
 def test_all_gradients_are_applied_and_the_mean_delay_is_one_less_than_the_workers():
-    record = run("apam", Curve(), 4, 25)
+    record = run("apam", CurveFitTask(), 4, 25)
     ages = [age for mark in record.logs[-1].steps for age in mark.values["staleness"]]
     assert len(ages) == 100
     assert ages[:4] == [0, 1, 2, 3]
@@ -173,7 +173,7 @@ def test_all_gradients_are_applied_and_the_mean_delay_is_one_less_than_the_worke
 
 
 def test_artificial_delays_are_uniform():
-    record = run("apam:max_delay=4,lr=0.0001", Curve(), 1, 400)
+    record = run("apam:max_delay=4,lr=0.0001", CurveFitTask(), 1, 400)
     delays = [mark.values["staleness"] for mark in record.logs[0].steps]
     assert delays[0] == 0 and delays[1] <= 1
     counts = [delays[5:].count(delay) for delay in range(5)]
@@ -181,7 +181,7 @@ def test_artificial_delays_are_uniform():
     assert stats.chisquare(counts).pvalue > 0.01
 
 
-def test_settings_that_cannot_be_are_refused():
+def test_invalid_options_raise():
     with pytest.raises(StrategyError, match="draws the delays of one worker, and 2 have"):
         parse("apam:max_delay=3").roles(2)
     for text, words in [("lr=0", "too small"), ("beta1=1", "below 1"), ("eps=0", "a number above 0")]:
@@ -192,7 +192,7 @@ def test_settings_that_cannot_be_are_refused():
 # 6. and 7. Speed-up
 
 
-def test_speed_up_bends_where_the_master_is_busy():
+def test_speedup_saturates_when_master_is_busy():
     """One epoch's time from the row of one worker, the master's service from that of 20; the rows between follow."""
     curve = {workers: speedup(workers=workers) for workers in (1, 2, 5, 10, 20)}
     assert curve[1] == pytest.approx(1)
@@ -210,7 +210,7 @@ def test_synchronous_epochs_with_a_fixed_batch_have_a_best_number_of_workers():
 
 @pytest.mark.slow
 def test_quality_does_not_depend_on_the_number_of_workers():
-    """As many gradients of as many samples for all: 400 of 32. Within 5 percent of each other, and SGD far below."""
+    """All runs use 400 gradients of 32 samples. Accuracies are within 5 percent, and SGD is far below."""
     accuracy = {
         workers: run("apam", Digits(), workers, 400 // workers, batch=32 * workers).results[0]["metric"]["accuracy"]
         for workers in (1, 4, 8)

@@ -1,4 +1,4 @@
-"""What the card of GenAsync says must hold, item by item; and bounds, times, ends, and the loss of a worker."""
+"""Tests of asynchronous SGD: trajectories, staleness bounds, stability, timing and worker failure."""
 
 import math
 import signal
@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from benchmarks.generalisation import Part, study, train
-from geartrain.common.errors import NotFinite, StrategyError
+from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.distributed.servers import async_server
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
@@ -19,16 +19,16 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
-from geartrain.perf.trace.split import split
 from geartrain.strategies import parse
 from geartrain.training.core.worker import Batch, Task
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance import harness
-from tests.conformance.tasks import Curve, Exploding, Golden
-from tests.conformance.test_resume import Noisy, history, latest
+from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
+from tests.conformance.test_resume import DropoutTask, history, latest_checkpoint
 from tests.conformance.test_resume import train as train_saved
-from tests.strategies.mortal import Mortal
+from tests.strategies.crashing_task import CrashingTask
 
 CLUSTER = load_cluster("ethernet-1g")
 UNEQUAL = CLUSTER.model_copy(
@@ -42,7 +42,7 @@ UNEQUAL = CLUSTER.model_copy(
 
 def run(text, task, workers, steps, *, batch=12, cluster=CLUSTER, compute=None, meta=False):
     strategy = parse(text)
-    main = Training(strategy=strategy, task=task, steps=steps, batch=batch)
+    main = Trainer(strategy=strategy, task=task, steps=steps, batch=batch)
     services = strategy.roles(workers).services
     return SimulatedEngine(compute).run(main, cluster, workers=workers, services=services, meta=meta)
 
@@ -64,23 +64,23 @@ def weights_of(text, task, workers, **options):
 
 @pytest.mark.parametrize("step", ["constant", "static", "per_update"])
 def test_one_worker_is_the_serial_trajectory(step):
-    serial = harness.plain_loop(Curve(), steps=6, batch=8)
-    mine = weights_of(f"async_sgd:lr_schedule={step}", Curve(), 1, steps=6)
+    serial = harness.plain_loop(CurveFitTask(), steps=6, batch=8)
+    mine = weights_of(f"async_sgd:lr_schedule={step}", CurveFitTask(), 1, steps=6)
     assert all(map(torch.equal, mine, serial))
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
-def test_gathering_all_is_synchronous_averaging_in_the_order_of_ranks(workers):
-    """Bit for bit that of the synchronous server, which sums in the same order; shares differ in size."""
-    mine = weights_of("async_sgd:grads_per_update=none", Curve(), workers, steps=6)
-    other = weights_of("parameter_server:partition=tensors", Curve(), workers, steps=6)
+def test_waiting_for_all_gradients_equals_parameter_server(workers):
+    """The synchronous server sums in the same order, so the match is exact, even with unequal batches."""
+    mine = weights_of("async_sgd:grads_per_update=none", CurveFitTask(), workers, steps=6)
+    other = weights_of("parameter_server:partition=tensors", CurveFitTask(), workers, steps=6)
     assert all(map(torch.equal, mine, other))
 
 
 def test_unused_frozen_and_tied_parameters():
-    mine = weights_of("async_sgd", Golden(awkward=True), 1)
-    assert all(map(torch.equal, mine, harness.plain_loop(Golden(awkward=True), steps=4, batch=8)))
-    assert len(weights_of("async_sgd", Golden(awkward=True), 3)) == len(mine)
+    mine = weights_of("async_sgd", IntegerGradTask(awkward=True), 1)
+    assert all(map(torch.equal, mine, harness.plain_loop(IntegerGradTask(awkward=True), steps=4, batch=8)))
+    assert len(weights_of("async_sgd", IntegerGradTask(awkward=True), 3)) == len(mine)
 
 
 # 2. A recorded schedule replayed gives the same trajectory
@@ -88,10 +88,10 @@ def test_unused_frozen_and_tied_parameters():
 
 def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
     """From the versions that gradients were computed at, all else follows: w_{t+1} = w_t - rate * g(w_{t - tau_t})."""
-    record = run("async_sgd:lr_schedule=constant", Lined(), 3, 8, batch=3)
-    path = [Lined.start]
+    record = run("async_sgd:lr_schedule=constant", ScalarQuadratic(), 3, 8, batch=3)
+    path = [ScalarQuadratic.start]
     for delay in ages(record):
-        path.append(path[-1] - Lined().rate * path[len(path) - 1 - delay])
+        path.append(path[-1] - ScalarQuadratic().rate * path[len(path) - 1 - delay])
     assert len(path) == 25
     assert record.results[0]["metric"]["x"] == pytest.approx(path[-1], rel=1e-5)
 
@@ -99,14 +99,14 @@ def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
 @pytest.fixture
 def updates(monkeypatch):
     """The server's log: for each update, (worker, version of its model, gradient) of its gradients, and the model."""
-    found, update_with = [], async_server.Server._update_with
+    found, update_with = [], async_server.AsyncServerService._update_with
 
     def logged(server, group):
         used = [(worker, server._versions[worker], server._pushed[worker].clone()) for worker in group]
         update_with(server, group)
         found.append((used, server._flat.clone()))
 
-    monkeypatch.setattr(async_server.Server, "_update_with", logged)
+    monkeypatch.setattr(async_server.AsyncServerService, "_update_with", logged)
     return found
 
 
@@ -127,9 +127,9 @@ def load(parameters, values):
         ("async_sgd:grads_per_update=2,lr_schedule=per_update", lambda t, tau: 1 / max(1, tau)),
     ],
 )
-def test_replaying_the_log_of_gradients_gives_every_gradient_and_every_model_bit_for_bit(text, factor, updates):
+def test_replaying_gradient_log_reproduces_run_exactly(text, factor, updates):
     """Gradients are recomputed at the model of the version they name, and applied by a loop without any server."""
-    workers, batch, task = 5, 17, Curve()
+    workers, batch, task = 5, 17, CurveFitTask()
     gather = parse(text).grads_per_update
     run(text, task, workers, 6, batch=batch, cluster=UNEQUAL, compute=Roofline())
     model = task.model(0)
@@ -164,7 +164,7 @@ def test_replaying_the_log_of_gradients_gives_every_gradient_and_every_model_bit
 @pytest.mark.parametrize("cluster", [CLUSTER, UNEQUAL], ids=["equal", "unequal"])
 @pytest.mark.parametrize("workers", [2, 4])
 def test_mean_staleness_is_one_less_than_the_workers(cluster, workers):
-    record = run("async_sgd", Curve(), workers, 40, cluster=cluster, compute=Roofline())
+    record = run("async_sgd", CurveFitTask(), workers, 40, cluster=cluster, compute=Roofline())
     found = ages(record)
     assert len(found) == 40 * workers
     # The first gradients are younger, and at the end, where fast workers have finished, so are those of slow ones.
@@ -180,7 +180,7 @@ def test_mean_staleness_is_one_less_than_the_workers(cluster, workers):
 
 
 @dataclass(frozen=True)
-class Lined(Task):
+class ScalarQuadratic(Task):
     """x^2 / 2 from x = 1, with the gradient x; constant delay W - 1 with equal workers."""
 
     name = "lined"
@@ -204,11 +204,11 @@ class Lined(Task):
         return {"x": model.weight.item()}
 
     def batches(self, rank, num_workers, batch, seed):
-        return _Nothing(1 / num_workers)
+        return _DummyBatches(1 / num_workers)
 
 
 @dataclass(frozen=True)
-class _Nothing:
+class _DummyBatches:
     weight: float
 
     def take(self, num_samples=None):
@@ -222,13 +222,17 @@ class _Nothing:
 
 
 @pytest.mark.parametrize("delay", [0, 1, 3])
-def test_the_step_is_stable_just_below_the_boundary_and_not_just_above(delay):
+def test_stability_boundary_matches_theory(delay):
     boundary = 2 * math.sin(math.pi / (2 * (2 * delay + 1)))
     steps = 300
     below, above = (
         abs(
             run(
-                "async_sgd:lr_schedule=constant", Lined(rate=share * boundary), delay + 1, steps, batch=delay + 1
+                "async_sgd:lr_schedule=constant",
+                ScalarQuadratic(rate=share * boundary),
+                delay + 1,
+                steps,
+                batch=delay + 1,
             ).results[0]["metric"]["x"]
         )
         for share in (0.97, 1.03)
@@ -236,7 +240,7 @@ def test_the_step_is_stable_just_below_the_boundary_and_not_just_above(delay):
     assert below < 0.5 < 1.5 < above
 
 
-# 5., 6., 7. Twins and steps
+# Stability: twin runs, whose data differ in one sample
 
 
 def twin_distance(delay, step, *, samples=50, updates=120, rate=0.2, seed=0):
@@ -246,7 +250,7 @@ def twin_distance(delay, step, *, samples=50, updates=120, rate=0.2, seed=0):
     return (one - other).norm().item()
 
 
-def test_twins_are_equal_until_the_other_sample_is_drawn():
+def test_twin_runs_agree_until_differing_sample():
     batches = Part(samples=50).batches(0, 1, 0, 0)
     other = Part(samples=50, twin=True).batches(0, 1, 0, 0)
     first = next(k for k in range(100) if not torch.equal(batches.take().inputs, other.take().inputs))
@@ -255,13 +259,13 @@ def test_twins_are_equal_until_the_other_sample_is_drawn():
     assert twin_distance(0, "fixed", updates=first + 1) > 0
 
 
-def test_twins_stay_closer_with_more_samples_and_with_a_reduced_step():
+def test_twin_runs_stay_closer_with_more_data_or_lower_lr():
     base = twin_distance(3, "fixed")
     assert twin_distance(3, "fixed", samples=400) < 0.5 * base
     assert twin_distance(3, "reduced") < base
 
 
-def test_a_large_step_breaks_with_delay_and_a_reduced_one_restores_it():
+def test_high_lr_fails_with_delay_and_reduced_lr_recovers():
     quality = {}
     for delay, step in [(0, "fixed"), (15, "fixed"), (15, "reduced")]:
         measured, _, _ = train(delay, step, Part(samples=200, rate=1.0), 480, 0)
@@ -270,27 +274,27 @@ def test_a_large_step_breaks_with_delay_and_a_reduced_one_restores_it():
     assert quality[15, "reduced"] < 0.5 * quality[15, "fixed"]
 
 
-def test_the_study_gives_the_same_bits_again():
+def test_study_is_deterministic():
     first, second = (study(24, 1, delays=(0, 2), samples=30) for _ in range(2))
     assert first == second and [row.step for row in first] == ["fixed", "fixed", "reduced"]
 
 
-# The bound, backup workers, who gathers
+# Staleness bounds and backup workers
 
 
-def test_the_bound_is_kept_by_dropping():
-    record = run("async_sgd:max_staleness=1", Curve(), 4, 10)
+def test_dropping_enforces_staleness_bound():
+    record = run("async_sgd:max_staleness=1", CurveFitTask(), 4, 10)
     assert max(ages(record)) <= 1 and min(dropped(record)) > 1
     assert len(ages(record)) + len(dropped(record)) == 40
 
 
 @pytest.mark.parametrize("gather", [1, 2])
-def test_the_bound_is_kept_by_blocking_and_nothing_is_dropped(gather):
+def test_blocking_enforces_staleness_bound_without_drops(gather):
     bound = 3 if gather == 1 else 1
-    loose = run(f"async_sgd:grads_per_update={gather}", Curve(), 4, 20, cluster=UNEQUAL, compute=Roofline())
+    loose = run(f"async_sgd:grads_per_update={gather}", CurveFitTask(), 4, 20, cluster=UNEQUAL, compute=Roofline())
     record = run(
         f"async_sgd:grads_per_update={gather},max_staleness={bound},on_stale=block",
-        Curve(),
+        CurveFitTask(),
         4,
         20,
         cluster=UNEQUAL,
@@ -300,13 +304,15 @@ def test_the_bound_is_kept_by_blocking_and_nothing_is_dropped(gather):
     assert not dropped(record) and len(ages(record)) == 80
 
 
-def test_backup_workers_are_synchronous_steps_without_the_latest():
-    """gather = W - 1 with max_staleness = 0: the slow worker's gradients come too late and are dropped."""
-    record = run("async_sgd:grads_per_update=3,max_staleness=0", Curve(), 4, 10, cluster=UNEQUAL, compute=Roofline())
+def test_backup_workers_drop_slowest_gradient():
+    """With W - 1 gradients per update and max_staleness = 0, the slow worker's gradients are dropped."""
+    record = run(
+        "async_sgd:grads_per_update=3,max_staleness=0", CurveFitTask(), 4, 10, cluster=UNEQUAL, compute=Roofline()
+    )
     assert set(ages(record)) == {0} and dropped(record)
 
 
-def test_settings_that_cannot_be_are_refused():
+def test_invalid_options_raise():
     with pytest.raises(StrategyError, match="grads_per_update=5 waits for more gradients than 4"):
         parse("async_sgd:grads_per_update=5").roles(4)
     with pytest.raises(StrategyError, match="use max_staleness=3, or on_stale=drop"):
@@ -317,7 +323,7 @@ def test_settings_that_cannot_be_are_refused():
         parse("async_sgd:kappa=-1")
 
 
-def test_rates_answer_to_staleness():
+def test_lr_schedules_scale_with_staleness():
     """One update of size rate * factor on x: the first gradient is 1 everywhere."""
     for text, factor in [
         ("async_sgd:lr_schedule=constant", 1),
@@ -327,7 +333,7 @@ def test_rates_answer_to_staleness():
         ("async_sgd:lr_schedule=per_update", (1 + 1 + 1 / 2 + 1 / 3) / 4),
         ("async_sgd:lr_schedule=decaying", (1 + 1 / 2 + 1 / 3 + 1 / 4) / 16),
     ]:
-        record = run(text, Lined(rate=0.01), 4, 1, batch=4)
+        record = run(text, ScalarQuadratic(rate=0.01), 4, 1, batch=4)
         used = len(ages(record))
         assert record.results[0]["metric"]["x"] == pytest.approx(1 - 0.01 * factor * used, rel=1e-5)
 
@@ -340,12 +346,12 @@ def test_rates_answer_to_staleness():
     [("resnet50", 2, "computing"), ("resnet50", 12, "the link")],
 )
 @pytest.mark.parametrize("text", ["async_sgd", "apam"])
-def test_time_is_that_of_the_closed_form(text, workload, workers, bound):
+def test_cost_model_matches_simulation(text, workload, workers, bound):
     task, cluster = WorkloadTask(get_workload(workload)), load_cluster("ethernet-10g")
     strategy, batch = parse(text), 32 * workers
     form = strategy.cost(get_workload(workload), Placement(cluster, workers, strategy.roles(workers).services), batch)
     record = run(text, task, workers, 8, batch=batch, cluster=cluster, compute=Roofline(), meta=True)
-    found = [step.shares.time for rank in split(record).ranks[:workers] for step in rank.steps[2:-1]]
+    found = [step.times.time for rank in break_down_run(record).ranks[:workers] for step in rank.steps[2:-1]]
     assert statistics.fmean(found) == pytest.approx(form.step_time, rel=0.03)
     alone = form.compute + 2 * 102.2e6 / 1.2e9
     assert (form.step_time > 1.5 * alone) == (bound == "the link")
@@ -359,18 +365,18 @@ def test_a_step_sends_eight_bytes_for_each_parameter():
     assert (sent[4].nbytes, sent[4].messages) == (16 * workload.num_parameters, 4)
 
 
-# Ends
+# Termination and resuming
 
 
 @pytest.mark.parametrize("text", ["async_sgd", "async_sgd:grads_per_update=2", "apam"])
-def test_a_loss_that_is_not_finite_stops_everybody_within_two_steps(text):
+def test_nonfinite_loss_stops_all_workers_within_two_steps(text):
     ends = {}
-    training = Training(strategy=parse(text), task=Exploding(rank=1, step=2), steps=9, batch=6)
+    training = Trainer(strategy=parse(text), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
 
     def main(ctx):
         try:
             ends[ctx.rank] = training(ctx)
-        except NotFinite as error:
+        except NonFiniteLossError as error:
             ends[ctx.rank] = error
 
     SimulatedEngine().run(main, CLUSTER, workers=3, services=training.strategy.roles(3).services)
@@ -378,8 +384,8 @@ def test_a_loss_that_is_not_finite_stops_everybody_within_two_steps(text):
     assert {ends[0]["stopped"], ends[2]["stopped"]} <= {2, 3, 4}
 
 
-def test_all_have_the_last_model_at_the_end():
-    results = harness.train(SimulatedEngine(), parse("async_sgd"), Curve(), 3)
+def test_all_workers_end_with_final_model():
+    results = harness.train(SimulatedEngine(), parse("async_sgd"), CurveFitTask(), 3)
     for other in results[1:3]:
         assert all(map(torch.equal, other["weights"], results[0]["weights"]))
 
@@ -388,11 +394,11 @@ def test_all_have_the_last_model_at_the_end():
     "text",
     ["async_sgd:grads_per_update=2,max_staleness=1,on_stale=block", "async_sgd:grads_per_update=2,max_staleness=0"],
 )
-def test_a_saved_run_goes_on_bit_for_bit_where_gradients_are_gathered(text, tmp_path):
-    whole = train_saved(text, tmp_path / "whole", 7, workers=3, task=Noisy())
-    train_saved(text, tmp_path / "ended", 5, workers=3, task=Noisy())
-    path = latest(tmp_path / "ended")
-    resumed = train_saved(text, tmp_path / "ended", 7, workers=3, task=Noisy(), resume=path)
+def test_resumes_exactly_with_several_gradients_per_update(text, tmp_path):
+    whole = train_saved(text, tmp_path / "whole", 7, workers=3, task=DropoutTask())
+    train_saved(text, tmp_path / "ended", 5, workers=3, task=DropoutTask())
+    path = latest_checkpoint(tmp_path / "ended")
+    resumed = train_saved(text, tmp_path / "ended", 7, workers=3, task=DropoutTask(), resume=path)
     assert history(resumed) == history(whole)
 
 
@@ -404,15 +410,15 @@ def test_a_saved_run_goes_on_bit_for_bit_where_gradients_are_gathered(text, tmp_
         ("apam", signal.SIGTERM, "was stopped by SIGTERM in step 5"),
     ],
 )
-def test_the_others_go_on_when_a_worker_dies(text, number, how):
+def test_training_continues_when_worker_dies(text, number, how):
     from geartrain.engines.real.engine import RealEngine
 
     strategy = parse(text)
-    main = Training(strategy=strategy, task=Mortal(number=number), steps=12, batch=12)
-    record = RealEngine(patience=30).run(main, CLUSTER, workers=3, services=strategy.roles(3).services)
+    main = Trainer(strategy=strategy, task=CrashingTask(number=number), steps=12, batch=12)
+    record = RealEngine(timeout=30).run(main, CLUSTER, workers=3, services=strategy.roles(3).services)
     assert record.lost == {1: how}
     assert record.results[1] is None and record.interrupted is None
     assert [len(record.results[rank]["losses"]) for rank in (0, 2)] == [12, 12]
     assert record.results[0]["metric"]
-    steps = mean_step(split(record))
+    steps = mean_step(break_down_run(record))
     assert steps is not None and steps.steps == 11

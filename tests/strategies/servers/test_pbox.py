@@ -1,31 +1,31 @@
-"""What must hold of PBox (arXiv 1801.09805, 1805.07891). Bytes and messages: also in the conformance suite."""
+"""Tests of PBox (arXiv 1801.09805, 1805.07891). The conformance suite also checks its traffic."""
 
 import itertools
 
 import pytest
 import torch
 
-from geartrain.analysis.validation.quantities import load_table, machine_rate
-from geartrain.distributed.servers.partition import Parts
+from geartrain.analysis.validation.quantities import machine_rate, resolve_cluster
+from geartrain.distributed.servers.partition import ServerPartition
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.training.trainer import Training
+from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import train
-from tests.conformance.tasks import Curve
-from tests.strategies.data_parallel.test_ps_p2p_ring import Flat, step_time
+from tests.conformance.tasks import CurveFitTask
+from tests.strategies.data_parallel.test_ps_p2p_ring import SingleTensorTask, step_time
 
 MEGABYTE = 250_000  # elements
 EXCHANGED = "chunk_size=none,overlap=false"
 
 
-class Nesterov(Curve):
+class Nesterov(CurveFitTask):
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=0.05, momentum=0.9, nesterov=True)
 
 
-def test_1_weights_do_not_depend_on_chunks_and_cards():
+def test_weights_do_not_depend_on_chunks_or_nics():
     """Bit for bit, with sums of four that are rounded."""
     servers = ["parameter_server", "pbox", "pbox:chunk_size=16B", "pbox:chunk_size=40B,nics=3,overlap=false"]
     first, *others = (train(SIMULATED, parse(text), Nesterov(), 4)[0]["weights"] for text in servers)
@@ -34,20 +34,20 @@ def test_1_weights_do_not_depend_on_chunks_and_cards():
 
 @pytest.mark.parametrize("racks", [1, 2])
 @pytest.mark.parametrize("numels", [(1000,), (7, 500, 2, 91), (3,)])
-def test_2_every_element_has_one_server_and_all_have_as_much(numels, racks):
-    parts = Parts.cut(numels, 4, 3 * racks, "even", 64, True, racks)
-    owned = [parts.owned(server) for server in range(3 * racks)]
+def test_partition_is_complete_and_balanced(numels, racks):
+    parts = ServerPartition.from_numels(numels, 4, 3 * racks, "even", 64, True, racks)
+    owned = [parts.owned_chunks(server) for server in range(3 * racks)]
     assert sorted(itertools.chain(*owned)) == [part for part, size in enumerate(parts.sizes) if size]
     load = [sum(parts.sizes[part] for part in some) for some in owned]
     assert sum(load) == sum(numels) and 4 * (max(load) - min(load)) <= 64
     for rack in range(racks):  # each part goes through one server of each rack
         mine = range(3 * rack, 3 * rack + 3)
-        through = [part for server in mine for part in (*owned[server], *parts.relayed(server))]
+        through = [part for server in mine for part in (*owned[server], *parts.relayed_chunks(server))]
         assert sorted(through) == sorted(itertools.chain(*owned))
 
 
-def test_3_traffic_of_the_four_placements():
-    """Of the busiest machine, in sizes of the model: 2 (N - 1), 4 (N - 1)/N, 2 N and 2."""
+def test_traffic_of_four_placements_matches_formulas():
+    """The busiest machine's traffic, in model sizes, is 2 (N - 1), 4 (N - 1)/N, 2 N and 2."""
     placed = [
         "pbox:placement=colocated",
         "parameter_server:servers=8,placement=colocated",
@@ -61,13 +61,13 @@ def test_3_traffic_of_the_four_placements():
 
 def exchange(text, cluster, workers=4, numel=MEGABYTE):
     strategy = parse(text)
-    main = Training(strategy=strategy, task=Flat(numel), steps=2, batch=workers)
+    main = Trainer(strategy=strategy, task=SingleTensorTask(numel), steps=2, batch=workers)
     services = strategy.roles(workers).services
-    return SimulatedEngine().run(main, load_table(cluster), workers=workers, services=services, meta=True)
+    return SimulatedEngine().run(main, resolve_cluster(cluster), workers=workers, services=services, meta=True)
 
 
-def test_5_chunks_may_be_too_large_and_too_small():
-    """Where a message costs 5 us, sums and new values pass each other with some chunks, and wait for many."""
+def test_intermediate_chunk_size_is_fastest():
+    """At 5 us per message, a few chunks overlap pushes with pulls, while many add too much overhead."""
     transport = {"name": "RDMA", "message_overhead": "5 us", "source": "chosen"}
     cluster = {"base": "ethernet-10g", "topology": {"link": {"transport": transport}}}
     large, middle, small = (
@@ -77,8 +77,8 @@ def test_5_chunks_may_be_too_large_and_too_small():
     assert middle < 0.7 * large and middle < 0.9 * small
 
 
-def test_6_a_server_needs_the_wires_of_all_workers():
-    """Then it is as fast as a server for each worker; with one wire it takes as many times as long."""
+def test_central_server_needs_combined_worker_bandwidth():
+    """With it, the server is as fast as one server per worker. With one link, it is W times slower."""
     fat = {"base": "ethernet-10g", "overrides": {"links": [{"node": 4, "bandwidth": "40 Gbit/s"}]}}
     central, thin = (step_time(exchange(f"pbox:{EXCHANGED}", cluster)) for cluster in (fat, "ethernet-10g"))
     sharded = step_time(exchange("parameter_server:servers=4", "ethernet-10g"))
@@ -87,13 +87,13 @@ def test_6_a_server_needs_the_wires_of_all_workers():
 
 
 @pytest.mark.parametrize("workers", [2, 4, 8])
-def test_7_between_racks_travel_sums(workers):
+def test_inter_rack_traffic_is_independent_of_worker_count(workers):
     """2 (R - 1)/R M leave a rack, however many workers it has; and it is faster for it on a slow core."""
     wire = {"bandwidth": "10 Gbit/s", "latency": "10 us"}
     topology = {"kind": "two_level", "link": wire, "nodes_per_switch": 5, "oversubscription": 10.0}
     cluster = {"base": "ethernet-10g", "topology": topology}
     record = exchange(f"pbox:racks=2,{EXCHANGED}", cluster, workers)
-    place = Placement(load_table(cluster), workers, parse("pbox:racks=2").roles(workers).services)
+    place = Placement(resolve_cluster(cluster), workers, parse("pbox:racks=2").roles(workers).services)
     left = [0, 0]
     for rank, log in enumerate(record.logs):
         rack = place.node(rank) // 5

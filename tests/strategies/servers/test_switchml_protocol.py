@@ -1,4 +1,4 @@
-"""Aggregation by a switch as state machines: exact sums over networks that lose, double and reorder packets."""
+"""Tests that the SwitchML state machines sum exactly despite lost, duplicated and reordered packets."""
 
 import math
 
@@ -8,20 +8,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import RunError
-from geartrain.strategies.servers.switchml.protocol.numbers import (
-    LARGEST,
-    LEAST,
+from geartrain.strategies.servers.switchml.protocol.packets import sequence_numbers, sequence_slots
+from geartrain.strategies.servers.switchml.protocol.quantization import (
+    INT32_MAX,
+    MIN_EXPONENT,
+    NO_EXPONENT,
     NOT_FINITE,
-    NOTHING,
     BlockFloatingPoint,
-    FixedFactor,
-    Integers,
+    FixedScaleQuantizer,
+    IdentityQuantizer,
 )
-from geartrain.strategies.servers.switchml.protocol.packets import sequence_slots, sequences
 from geartrain.strategies.servers.switchml.protocol.stream import WorkerStream, extra_packets
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 from geartrain.strategies.servers.switchml.protocol.timer import RetransmissionTimer
-from tests.strategies.servers.switchml_helpers import Lossy, aggregate
+from tests.strategies.servers.switchml_helpers import LossyNetwork, aggregate
 
 SHAPES = st.tuples(
     st.integers(1, 4),  # workers
@@ -30,7 +30,7 @@ SHAPES = st.tuples(
     st.integers(1, 5),  # slots
 )
 NETWORKS = st.builds(
-    Lossy, st.integers(0, 2**32), loss=st.floats(0, 0.25), copies=st.floats(0, 0.3), late=st.integers(1, 60)
+    LossyNetwork, st.integers(0, 2**32), loss=st.floats(0, 0.25), copies=st.floats(0, 0.3), late=st.integers(1, 60)
 )
 
 
@@ -43,17 +43,17 @@ def tensors(workers, numel, seed=0, dtype=np.int32):
 
 @settings(max_examples=60, deadline=None)
 @given(SHAPES, NETWORKS)
-def test_integers_are_summed_exactly_whatever_gets_lost_doubled_or_late(shape, network):
+def test_integer_sums_are_exact_on_faulty_network(shape, network):
     workers, numel, width, slots = shape
     given_ = tensors(workers, numel)
-    results, *_ = aggregate(given_, Integers(), network=network, slots=slots, width=width, rounds=3)
+    results, *_ = aggregate(given_, IdentityQuantizer(), network=network, slots=slots, width=width, rounds=3)
     for rounds in results:
         assert all((found == sum(given_)).all() for found in rounds)
 
 
 @settings(max_examples=40, deadline=None)
 @given(SHAPES, NETWORKS, st.integers(0, 1000))
-def test_numbers_are_summed_within_the_bound_and_alike_on_all_workers(shape, network, seed):
+def test_float_sums_are_within_bound_and_identical_on_all_workers(shape, network, seed):
     workers, numel, width, slots = shape
     given_ = tensors(workers, numel, seed, np.float32)
     numbers = BlockFloatingPoint(workers)
@@ -70,21 +70,21 @@ def test_numbers_are_summed_within_the_bound_and_alike_on_all_workers(shape, net
         assert (np.abs(found[part] - exact[part]) <= bound).all()
 
 
-def test_packets_without_loss_are_the_chunks_and_the_extra_batch():
+def test_lossless_packet_count_is_chunks_plus_exponent_window():
     for workers, numel, width, slots in ((1, 7, 3, 2), (3, 40, 4, 3), (2, 5, 8, 4), (4, 12, 3, 8)):
         chunks = -(-numel // width)
-        for numbers, ahead in ((BlockFloatingPoint(workers), True), (Integers(), False)):
+        for numbers, ahead in ((BlockFloatingPoint(workers), True), (IdentityQuantizer(), False)):
             dtype = np.float32 if ahead else np.int32
             given_ = tensors(workers, numel, dtype=dtype)
-            _, sent, packets = aggregate(given_, numbers, network=Lossy(0), slots=slots, width=width)
-            assert packets == [chunks + extra_packets(chunks, slots, ahead=ahead)] * workers
-            assert extra_packets(chunks, slots, ahead=ahead) == (min(slots, chunks) if ahead else 0)
+            _, sent, packets = aggregate(given_, numbers, network=LossyNetwork(0), slots=slots, width=width)
+            assert packets == [chunks + extra_packets(chunks, slots, exponents_ahead=ahead)] * workers
+            assert extra_packets(chunks, slots, exponents_ahead=ahead) == (min(slots, chunks) if ahead else 0)
             assert sent == 2 * sum(packets)  # as many results as packets
 
 
 @settings(max_examples=30, deadline=None)
 @given(SHAPES, NETWORKS)
-def test_no_slot_is_a_phase_ahead_of_anybody_by_more_than_one(shape, network):
+def test_workers_differ_by_at_most_one_phase_per_slot(shape, network):
     workers, numel, width, slots = shape
 
     def look(streams, switch):
@@ -94,7 +94,9 @@ def test_no_slot_is_a_phase_ahead_of_anybody_by_more_than_one(shape, network):
         for slot in range(slots):
             assert phase[:, slot].max() - phase[:, slot].min() <= 1
 
-    aggregate(tensors(workers, numel), Integers(), network=network, slots=slots, width=width, rounds=2, look=look)
+    aggregate(
+        tensors(workers, numel), IdentityQuantizer(), network=network, slots=slots, width=width, rounds=2, look=look
+    )
 
 
 class OnePool(SwitchState):
@@ -102,33 +104,39 @@ class OnePool(SwitchState):
         slot, version = sequence_slots(sequence, self._slots)
         return slot, np.zeros_like(version)
 
-    def _mark(self, worker, version, slot):  # a bit that nothing clears would stop all: a new phase does
+    def _mark(self, worker, version, slot):  # a new phase clears the bit, to avoid a deadlock
         self._seen[version, slot, worker] = True
 
-    def _take(self, worker, rows, replies):
-        newer = sequences(rows) > self._newest[worker, sequences(rows) % self._slots]
-        self._seen[0, (sequences(rows) % self._slots)[newer], worker] = False
-        super()._take(worker, rows, replies)
+    def _process(self, worker, rows, replies):
+        newer = sequence_numbers(rows) > self._newest[worker, sequence_numbers(rows) % self._slots]
+        self._seen[0, (sequence_numbers(rows) % self._slots)[newer], worker] = False
+        super()._process(worker, rows, replies)
 
 
-class BitsStay(SwitchState):
+class NeverClearsSeenBits(SwitchState):
     def _mark(self, worker, version, slot):
         self._seen[version, slot, worker] = True
 
 
-class TakesLateCopies(SwitchState):
+class AcceptsStaleDuplicates(SwitchState):
     def _in_time(self, worker, slot, sequence):
         return np.ones(len(sequence), np.bool_)
 
 
-def goes_wrong(kind, **network):
-    """Whether one of some schedules ends with wrong sums, with more under way than there are slots, or not at all."""
+def protocol_fails(kind, **network):
+    """Return whether any random schedule gives wrong sums, overruns the window or does not finish."""
     for seed in range(20):
         given_ = tensors(3, 24)
         switch = kind(3, 2, 2)
         try:
             results, *_ = aggregate(
-                given_, Integers(), network=Lossy(seed, **network), slots=2, width=2, switch=switch, patience=2000
+                given_,
+                IdentityQuantizer(),
+                network=LossyNetwork(seed, **network),
+                slots=2,
+                width=2,
+                switch=switch,
+                patience=2000,
             )
         except (TimeoutError, AssertionError):
             return True
@@ -137,47 +145,47 @@ def goes_wrong(kind, **network):
     return False
 
 
-@pytest.mark.parametrize("kind", [OnePool, BitsStay])
-def test_without_the_other_pool_or_the_clearing_of_bits_sums_are_wrong(kind):
-    assert goes_wrong(kind, loss=0.1)
-    assert not goes_wrong(SwitchState, loss=0.1)
+@pytest.mark.parametrize("kind", [OnePool, NeverClearsSeenBits])
+def test_protocol_needs_second_pool_and_seen_bit_clearing(kind):
+    assert protocol_fails(kind, loss=0.1)
+    assert not protocol_fails(SwitchState, loss=0.1)
 
 
-def test_bits_alone_do_not_survive_copies_that_come_very_late():
-    """Why the switch remembers each worker's newest packet, which the paper's does not."""
-    assert goes_wrong(TakesLateCopies, loss=0.1, copies=0.5, late=200)
-    assert not goes_wrong(SwitchState, loss=0.1, copies=0.5, late=200)
-    assert not goes_wrong(TakesLateCopies, loss=0.1)
+def test_seen_bits_alone_fail_on_very_stale_duplicates():
+    """This is why the switch tracks each worker's newest packet, unlike the paper's."""
+    assert protocol_fails(AcceptsStaleDuplicates, loss=0.1, copies=0.5, late=200)
+    assert not protocol_fails(SwitchState, loss=0.1, copies=0.5, late=200)
+    assert not protocol_fails(AcceptsStaleDuplicates, loss=0.1)
 
 
-# Numbers
+# Quantization
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 256), st.integers(-60, 60))
-def test_nothing_overflows_when_all_send_the_largest_numbers(workers, exponent):
+def test_maximal_values_do_not_overflow(workers, exponent):
     largest = np.float32(math.ldexp(1 - 2.0**-24, exponent))
     chunk = np.array([[largest, -largest]], np.float32)
     numbers = BlockFloatingPoint(workers)
     agreed = numbers.exponents(chunk)
     assert agreed[0] == exponent  # 2^e > max|x| >= 2^(e - 1)
-    total = numbers.quantise(chunk, agreed).astype(np.int64) * workers
-    assert np.abs(total).max() <= LARGEST
-    assert float(numbers.factors(agreed)[0]) > (LARGEST / workers) / 2.0**exponent / 2, "at most a bit is given away"
+    total = numbers.quantize(chunk, agreed).astype(np.int64) * workers
+    assert np.abs(total).max() <= INT32_MAX
+    assert float(numbers.factors(agreed)[0]) > (INT32_MAX / workers) / 2.0**exponent / 2, "at most a bit is given away"
 
 
 @pytest.mark.parametrize("factor", [1000.3, 2.0**20])
-def test_one_factor_for_all_overflows_nowhere_and_is_within_the_bound(factor):
+def test_fixed_scale_does_not_overflow_and_is_within_bound(factor):
     for workers in (1, 2, 3, 7):
-        numbers, most = FixedFactor(workers, factor), (2**31 - workers) / (workers * factor)
+        numbers, most = FixedScaleQuantizer(workers, factor), (2**31 - workers) / (workers * factor)
         draws = np.random.default_rng(workers).uniform(-most, most, (workers, 500))
         draws[:, :2] = np.nextafter(np.float32(most), np.float32(0)) * np.array([1, -1])
         chunks = draws.astype(np.float32)
-        assert (numbers.exponents(chunks) == NOTHING).all()
-        sums = sum(numbers.quantise(one[None], numbers.exponents(one[None])).astype(np.int64) for one in chunks)
-        assert np.abs(sums).max() <= LARGEST
+        assert (numbers.exponents(chunks) == NO_EXPONENT).all()
+        sums = sum(numbers.quantize(one[None], numbers.exponents(one[None])).astype(np.int64) for one in chunks)
+        assert np.abs(sums).max() <= INT32_MAX
         exact = chunks.astype(np.float64).sum(0)
-        found = numbers.restore(sums.astype(np.int32), numbers.exponents(chunks[:1]))
+        found = numbers.dequantize(sums.astype(np.int32), numbers.exponents(chunks[:1]))
         # And the sum is rounded to a float32.
         assert (np.abs(found - exact) <= workers / (2 * factor) + np.abs(exact) * 2.0**-23).all()
 
@@ -186,48 +194,48 @@ def test_a_chunk_of_zeros_and_denormals_has_a_finite_factor():
     numbers = BlockFloatingPoint(2)
     chunks = np.array([[0, 0], [1e-45, 0], [-1e-30, 1e-33]], np.float32)
     agreed = numbers.exponents(chunks)
-    assert agreed.tolist()[:2] == [LEAST, LEAST]
+    assert agreed.tolist()[:2] == [MIN_EXPONENT, MIN_EXPONENT]
     with np.errstate(all="raise", under="ignore"):
-        restored = numbers.restore(numbers.quantise(chunks, agreed), agreed)
+        restored = numbers.dequantize(numbers.quantize(chunks, agreed), agreed)
     assert np.isfinite(restored).all() and (restored[0] == 0).all()
     assert restored[2, 0] == pytest.approx(-1e-30)
     small = [np.zeros(2, np.float32), np.full(2, 1e-3, np.float32)]
-    results, *_ = aggregate(small, numbers, network=Lossy(0), slots=2, width=2)
+    results, *_ = aggregate(small, numbers, network=LossyNetwork(0), slots=2, width=2)
     assert results[0][0] == pytest.approx(1e-3, rel=1e-7), "zeros of one worker cost the others no bits"
 
 
-def test_one_huge_number_takes_the_bits_of_its_chunk_and_of_no_other():
+def test_outlier_reduces_precision_of_its_chunk_only():
     numbers = BlockFloatingPoint(4)
     chunks = np.array([[1e20, 1.0], [1.0, 2.0]], np.float32)
     agreed = numbers.exponents(chunks)
-    restored = numbers.restore(numbers.quantise(chunks, agreed), agreed)
+    restored = numbers.dequantize(numbers.quantize(chunks, agreed), agreed)
     assert restored[0, 1] == 0 and restored[1].tolist() == [1, 2]
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("make", [BlockFloatingPoint, lambda n: FixedFactor(n, 1024.0)])
-def test_what_is_not_finite_is_told_to_all_and_spoils_its_chunk_only(bad, make):
+@pytest.mark.parametrize("make", [BlockFloatingPoint, lambda n: FixedScaleQuantizer(n, 1024.0)])
+def test_nonfinite_value_makes_only_its_chunk_nan_on_all_workers(bad, make):
     given_ = tensors(2, 9, dtype=np.float32)
     given_ = [x / np.abs(x).max() for x in given_]
     given_[1][4] = bad
-    results, *_ = aggregate(given_, make(2), network=Lossy(1, loss=0.1), slots=2, width=3)
+    results, *_ = aggregate(given_, make(2), network=LossyNetwork(1, loss=0.1), slots=2, width=3)
     for (found,) in results:
         assert np.isnan(found[3:6]).all() and np.isfinite(found[:3]).all() and np.isfinite(found[6:]).all()
     assert make(2).exponents(given_[1][None, 3:6]).tolist() == [NOT_FINITE]
 
 
-def test_a_factor_that_is_too_large_is_refused_on_all_workers():
+def test_excessive_scale_raises():
     given_ = [np.full(2, 1.0, np.float32), np.full(2, 3e6, np.float32)]
     with pytest.raises(RunError, match="above 1\\.05e\\+06, which the factor 1024 cannot carry"):
-        aggregate(given_, FixedFactor(2, 1024.0), network=Lossy(0), slots=2, width=2)
+        aggregate(given_, FixedScaleQuantizer(2, 1024.0), network=LossyNetwork(0), slots=2, width=2)
 
 
 # The window and its timer
 
 
-def test_a_result_that_comes_again_changes_nothing():
+def test_duplicate_result_is_ignored():
     switch, timer = SwitchState(1, 2, 2), RetransmissionTimer(1.0, 1.0)
-    stream = WorkerStream(0, np.arange(12, dtype=np.int32).reshape(6, 2), Integers(), 2, 0, timer)
+    stream = WorkerStream(0, np.arange(12, dtype=np.int32).reshape(6, 2), IdentityQuantizer(), 2, 0, timer)
     (rows,) = stream.start(0.0)
     (results,) = switch.on_packets(rows).to_all
     assert len(stream.on_packets(results, 0.0)[0]) == 2
@@ -235,9 +243,9 @@ def test_a_result_that_comes_again_changes_nothing():
     assert stream.outstanding == 2
 
 
-def test_the_timer_doubles_in_vain_and_believes_only_what_was_sent_once():
+def test_timer_backs_off_and_ignores_retransmitted_packets():
     timer = RetransmissionTimer(1.0, 10.0)
-    stream = WorkerStream(0, np.zeros((4, 1), np.int32), Integers(), 2, 0, timer)
+    stream = WorkerStream(0, np.zeros((4, 1), np.int32), IdentityQuantizer(), 2, 0, timer)
     switch = SwitchState(1, 2, 1)
     (rows,) = stream.start(0.0)
     assert stream.on_timeout(0.5) == [] and stream.deadline == 1.0
@@ -251,14 +259,16 @@ def test_the_timer_doubles_in_vain_and_believes_only_what_was_sent_once():
     stream.on_packets(switch.on_packets(rows).to_all[0], 4.0)
     assert timer.timeout == pytest.approx(0.5 + 4 * 0.25)
     for _ in range(9):
-        timer.expired()
+        timer.back_off()
     assert timer.timeout == 10.0
 
 
-def test_the_switch_says_who_is_missing():
+def test_switch_reports_missing_workers():
     switch = SwitchState(3, 2, 1)
     for worker in (0, 2):
-        stream = WorkerStream(worker, np.zeros((2, 1), np.int32), Integers(), 2, 0, RetransmissionTimer(1.0, 1.0))
-        assert switch.missing() == ([] if worker == 0 else [1, 2])
+        stream = WorkerStream(
+            worker, np.zeros((2, 1), np.int32), IdentityQuantizer(), 2, 0, RetransmissionTimer(1.0, 1.0)
+        )
+        assert switch.missing_workers() == ([] if worker == 0 else [1, 2])
         switch.on_packets(stream.start(0.0)[0])
-    assert switch.missing() == [1]
+    assert switch.missing_workers() == [1]

@@ -1,4 +1,4 @@
-"""A strategy in an unchanged loop: DistributedDataParallel's weights, whatever the loop does, and no trace of it."""
+"""Tests that an attached loop produces the same weights as DDP and leaves no hooks behind."""
 
 import threading
 from collections import defaultdict
@@ -13,10 +13,10 @@ import geartrain
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.engines.simulated.process_group import SimulatedGroup
-from geartrain.strategies import TABLE, parse
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 from tests.conformance.harness import train
-from tests.conformance.tasks import Curve
-from tests.training.loops import BUCKETS, CLUSTER, Net, Train, data, run, share, uneven
+from tests.conformance.tasks import CurveFitTask
+from tests.training.loops import BUCKETS, CLUSTER, Net, UserLoop, batch_fraction, data, run, uneven
 
 
 def assert_equal(left, right):
@@ -25,7 +25,7 @@ def assert_equal(left, right):
 
 
 def reference(train, workers):
-    """One process that adds up the workers' gradients by hand; what nobody used has a gradient of zero."""
+    """Train in one process by summing the workers' gradients by hand. Unused parameters get zero gradients."""
     torch.manual_seed(0)
     model = Net()
     optimizer = train.optimizer(model)
@@ -35,10 +35,10 @@ def reference(train, workers):
         total = [torch.zeros_like(p) for p in trained]
         for rank in range(workers):
             inputs, targets = data(rank, step, 3 + rank if train.weighted else 4)
-            loss = nn.functional.mse_loss(model(inputs, train.detour(rank, step)), targets)
+            loss = nn.functional.mse_loss(model(inputs, train.uses_optional_layer(rank, step)), targets)
             for sum_, gradient in zip(total, torch.autograd.grad(loss, trained, allow_unused=True), strict=True):
                 if gradient is not None:
-                    sum_ += gradient * (share(rank, workers) if train.weighted else 1 / workers)
+                    sum_ += gradient * (batch_fraction(rank, workers) if train.weighted else 1 / workers)
         for parameter, gradient in zip(trained, total, strict=True):
             parameter.grad = gradient
         optimizer.step()
@@ -47,22 +47,22 @@ def reference(train, workers):
 
 
 LOOPS = {
-    "one bucket": Train(),
-    "buckets": Train(BUCKETS),
-    "after backward": Train("synchronous:overlap=false,bucket_size=64B"),
-    "own ring": Train("synchronous:bucket_size=64B,exchange=ring"),
-    "clipping": Train(BUCKETS, clip=0.05),
-    "accumulation": Train(BUCKETS, micro=3, clip=0.05),
-    "gradients kept": Train(BUCKETS, micro=2, keep=True, clip=0.05),
-    "adam": Train(BUCKETS, adam=True),
-    "unused parameters skipped": Train(BUCKETS, detour=uneven, skip_unused=True, clip=0.05),
-    "autocast": Train(BUCKETS, autocast=True, clip=0.05),
-    "bf16 parameters": Train(BUCKETS, dtype=torch.bfloat16),
+    "one bucket": UserLoop(),
+    "buckets": UserLoop(BUCKETS),
+    "after backward": UserLoop("synchronous:overlap=false,bucket_size=64B"),
+    "own ring": UserLoop("synchronous:bucket_size=64B,exchange=ring"),
+    "clipping": UserLoop(BUCKETS, clip=0.05),
+    "accumulation": UserLoop(BUCKETS, num_microbatches=3, clip=0.05),
+    "gradients kept": UserLoop(BUCKETS, num_microbatches=2, keep_grads=True, clip=0.05),
+    "adam": UserLoop(BUCKETS, adam=True),
+    "unused parameters skipped": UserLoop(BUCKETS, uses_optional_layer=uneven, skip_unused=True, clip=0.05),
+    "autocast": UserLoop(BUCKETS, autocast=True, clip=0.05),
+    "bf16 parameters": UserLoop(BUCKETS, dtype=torch.bfloat16),
 }
 
 
 @pytest.mark.parametrize("name", LOOPS)
-def test_weights_are_those_of_ddp(name):
+def test_weights_match_ddp(name):
     train = LOOPS[name]
     ours, ddp = run(train), run(replace(train, strategy="ddp"))
     for result in ours:
@@ -74,9 +74,9 @@ def test_weights_are_those_of_ddp(name):
     assert all(weight.dtype == train.dtype for weight in ours[0]["weights"])
 
 
-def test_three_workers_are_near_ddp():
-    """Not to the bit: DDP multiplies by 1/3 before it adds, and sums buckets of other sizes in another order."""
-    ours, ddp = run(Train(BUCKETS, clip=1.0), 3), run(Train("ddp", clip=1.0), 3)
+def test_three_workers_match_ddp_within_rounding():
+    """Results are not bitwise equal: DDP scales by 1/3 before summing, and its buckets and summation order differ."""
+    ours, ddp = run(UserLoop(BUCKETS, clip=1.0), 3), run(UserLoop("ddp", clip=1.0), 3)
     for result in ours:
         assert_equal(result, ours[0])
         torch.testing.assert_close(result["weights"], ddp[0]["weights"], rtol=1e-5, atol=1e-6)
@@ -84,34 +84,34 @@ def test_three_workers_are_near_ddp():
 
 @pytest.mark.parametrize("strategy", [BUCKETS, "synchronous", "synchronous:bucket_size=64B,exchange=ring"])
 @pytest.mark.parametrize("clip", [None, 1e9])
-def test_parameters_that_some_workers_do_not_use(strategy, clip):
-    train = Train(strategy, detour=uneven, clip=clip)
+def test_parameters_unused_on_some_workers_match_reference(strategy, clip):
+    train = UserLoop(strategy, uses_optional_layer=uneven, clip=clip)
     first, second = run(train)
     assert_equal(first, second)
     assert first["norms"] == second["norms"]
     assert_equal(first, reference(train, 2))
 
 
-def test_batches_of_different_sizes():
-    train = Train(BUCKETS, weighted=True)
+def test_uneven_local_batches_match_reference():
+    train = UserLoop(BUCKETS, weighted=True)
     first, second = run(train)
     assert_equal(first, second)
     torch.testing.assert_close(first["weights"], reference(train, 2)["weights"], rtol=1e-6, atol=1e-6)
 
 
 @pytest.mark.parametrize("strategy", ["single", "synchronous"])
-def test_one_worker_is_the_plain_loop(strategy):
-    train = Train(strategy, detour=uneven, adam=True, micro=2)
+def test_single_worker_matches_plain_loop(strategy):
+    train = UserLoop(strategy, uses_optional_layer=uneven, adam=True, num_microbatches=2)
     assert_equal(run(train, 1)[0], run(replace(train, strategy="none"), 1)[0])
 
 
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
-def test_real_processes_give_the_weights_of_ddp_and_of_the_simulator():
+def test_real_engine_matches_ddp_and_simulator():
     def real(main):
         return RealEngine("cpu").run(main, CLUSTER, workers=2).results
 
-    train = Train(BUCKETS, clip=0.05, micro=2)
+    train = UserLoop(BUCKETS, clip=0.05, num_microbatches=2)
     ours, ddp, simulated = real(train), real(replace(train, strategy="ddp")), run(train)
     uneven_real, uneven_simulated = real(LOOPS["own ring"]), run(LOOPS["own ring"])
     for rank in range(2):
@@ -123,7 +123,7 @@ def test_real_processes_give_the_weights_of_ddp_and_of_the_simulator():
 
 @pytest.fixture
 def messages(monkeypatch):
-    """(group, pair of its ranks) -> for each of the two, sets of "send" and "recv" that it posted at once, in order."""
+    """Record, per group and pair of ranks, the sequence of send/recv batches that each of the two posts."""
     found, batch = defaultdict(lambda: defaultdict(list)), threading.local()
     begin_batch = dist.batch_isend_irecv
 
@@ -136,7 +136,7 @@ def messages(monkeypatch):
 
     def watched(kind, post):
         def posting(group, tensor, other, tag):
-            order = found[id(group.channel), frozenset({group.group_rank, other})][group.group_rank]
+            order = found[id(group.group_state), frozenset({group.group_rank, other})][group.group_rank]
             kinds = getattr(batch, "kinds", None)
             together = set() if kinds is None else kinds[other]
             if not together:
@@ -152,15 +152,15 @@ def messages(monkeypatch):
     return found
 
 
-ATTACHABLE = [name for name, entry in TABLE.items() if entry.kind.needs.attachable]
+ATTACHABLE = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.requirements.attachable]
 
 
 @pytest.mark.parametrize("name", [*ATTACHABLE, "dpsgd:order=adapt_then_combine"])
-def test_an_attached_loop_takes_the_steps_of_the_strategys_own_worker(name, messages):
-    """With messages as NCCL wants them: what two ranks send each other is posted by both in one order, or at once."""
-    # Without a given delay it depends on time which models are late.
+def test_attached_loop_matches_task_worker(name, messages):
+    """Also checks NCCL's ordering rule: both peers post matching sends and receives in the same order or batch."""
+    # Without a fixed delay, staleness depends on timing.
     strategy = parse("pc_asgd:delay=0" if name == "pc_asgd" else name)
-    task, workers = Curve(), 1 if name == "single" else 2
+    task, workers = CurveFitTask(), 1 if name == "single" else 2
 
     def main(ctx):
         model = task.model(ctx.seed)
@@ -178,7 +178,7 @@ def test_an_attached_loop_takes_the_steps_of_the_strategys_own_worker(name, mess
             loss.backward()
             return loss
 
-        if strategy.needs.closure:
+        if strategy.requirements.closure:
             optimizer.step(closure)
         else:
             closure()

@@ -1,4 +1,4 @@
-"""What a loop may do inside `attach`, and what is refused."""
+"""Tests of the training loop patterns that `attach` supports or rejects."""
 
 import contextlib
 import re
@@ -12,15 +12,15 @@ from torch.utils.checkpoint import checkpoint
 import geartrain
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.strategies import PREDICTED, TABLE, parse
-from tests.training.loops import BUCKETS, CLUSTER, Net, Train, hooks, inputs_of, run, small
+from geartrain.strategies import PREDICTION_ONLY, STRATEGY_REGISTRY, parse
+from tests.training.loops import BUCKETS, CLUSTER, Net, UserLoop, count_hooks, make_linear_model, rank_inputs, run
 
 DOCS = Path(__file__).parents[3] / "docs"
 
 
 def test_two_loops_in_one_program():
     def main(ctx):
-        pairs = [small(ctx), small(ctx)]
+        pairs = [make_linear_model(ctx), make_linear_model(ctx)]
         with contextlib.ExitStack() as stack:
             for model, optimizer in pairs:
                 stack.enter_context(geartrain.attach(parse(BUCKETS), model, optimizer, ctx))
@@ -28,7 +28,7 @@ def test_two_loops_in_one_program():
             for _ in range(2):
                 for _, optimizer in pairs:
                     optimizer.zero_grad()
-                (first(inputs_of(ctx)).sum() + 2 * second(inputs_of(ctx)).sum()).backward()
+                (first(rank_inputs(ctx)).sum() + 2 * second(rank_inputs(ctx)).sum()).backward()
                 for _, optimizer in pairs:
                     optimizer.step()
         return [model.weight.grad.tolist() for model, _ in pairs]
@@ -38,14 +38,14 @@ def test_two_loops_in_one_program():
     assert [mark.step for mark in record.logs[0].steps if mark.end >= 0] == [0, 1]
 
 
-def test_closures():
+def test_closure_step_averages_gradients():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
 
             def closure():
                 optimizer.zero_grad()
-                loss = model(inputs_of(ctx)).sum()
+                loss = model(rank_inputs(ctx)).sum()
                 loss.backward()
                 return loss
 
@@ -61,14 +61,14 @@ def test_closures():
 
 def test_gradient_scaler_skips_a_step_on_all_workers():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
         weights = []
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
             for step in range(3):
                 optimizer.zero_grad()
                 factor = float("inf") if step == 1 and ctx.rank == 1 else 1.0
-                scaler.scale(model(inputs_of(ctx)).sum() * factor).backward()
+                scaler.scale(model(rank_inputs(ctx)).sum() * factor).backward()
                 scaler.unscale_(optimizer)
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0, error_if_nonfinite=False)
                 scaler.step(optimizer)
@@ -82,26 +82,26 @@ def test_gradient_scaler_skips_a_step_on_all_workers():
     assert scale == other_scale == 2.0
 
 
-def test_a_step_before_the_last_backward_exchanges_what_there_is():
+def test_early_step_syncs_accumulated_gradients():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, num_microbatches=3):
             for _ in range(2):
-                model(inputs_of(ctx)).sum().backward()
+                model(rank_inputs(ctx)).sum().backward()
             optimizer.step()
         return model.weight.grad.clone()
 
     assert [gradient.tolist() for gradient in run(main)] == [[[6.0] * 3]] * 2
 
 
-def test_the_loop_may_say_which_backward_is_the_last():
+def test_last_backward_callback_controls_sync():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         ends = iter([False, True, True])
         seen = []
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, last_backward=lambda: next(ends)):
             for steps in (False, True, True):
-                model(inputs_of(ctx)).sum().backward()
+                model(rank_inputs(ctx)).sum().backward()
                 seen.append(model.weight.grad.tolist())
                 if steps:
                     optimizer.step()
@@ -112,14 +112,14 @@ def test_the_loop_may_say_which_backward_is_the_last():
     assert first[0] != second[0] and first[1:] == second[1:] == [[[6.0] * 3], [[3.0] * 3]]
 
 
-def test_a_worker_whose_loss_reaches_nothing_keeps_up():
+def test_worker_without_gradients_stays_in_sync():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
             for step in range(2):
                 optimizer.zero_grad()
                 if step == 0 or ctx.rank == 0:
-                    model(inputs_of(ctx)).sum().backward()
+                    model(rank_inputs(ctx)).sum().backward()
                 optimizer.step()
         return model.weight.detach().clone(), model.weight.grad.clone()
 
@@ -130,7 +130,7 @@ def test_a_worker_whose_loss_reaches_nothing_keeps_up():
 
 def test_a_step_before_the_first_backward_does_nothing():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
             optimizer.step()
             return [p.grad for p in model.parameters()]
@@ -138,8 +138,8 @@ def test_a_step_before_the_first_backward_does_nothing():
     assert run(main) == [[None, None]] * 2
 
 
-class Blocks(nn.Module):
-    """Blocks that are computed again in backward; with `reentrant` each in a backward of its own."""
+class CheckpointedBlocks(nn.Module):
+    """Blocks with activation checkpointing. With `reentrant`, each runs its own nested backward pass."""
 
     def __init__(self, reentrant, spare):
         super().__init__()
@@ -157,16 +157,16 @@ class Blocks(nn.Module):
 
 @pytest.mark.parametrize("reentrant", [False, True])
 @pytest.mark.parametrize("spare", [False, True])
-def test_checkpoints(reentrant, spare):
+def test_activation_checkpointing_gives_correct_gradients(reentrant, spare):
     def main(ctx):
         torch.manual_seed(0)
-        model = Blocks(reentrant, spare)
+        model = CheckpointedBlocks(reentrant, spare)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         found = []
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
             for _ in range(2):
                 optimizer.zero_grad()
-                model(inputs_of(ctx)).square().sum().backward()
+                model(rank_inputs(ctx)).square().sum().backward()
                 found.append([p.grad.clone() for p in model.blocks.parameters()])
         local = []
         for rank in range(2):
@@ -180,7 +180,7 @@ def test_checkpoints(reentrant, spare):
         torch.testing.assert_close(found[1], expected)
 
 
-class Shared(nn.Module):
+class SharedCheckpointedLayer(nn.Module):
     """A layer inside and outside of a re-entrant checkpoint; its gradients come twice in a backward."""
 
     def __init__(self, spare):
@@ -197,9 +197,9 @@ class Shared(nn.Module):
 @pytest.mark.parametrize("spare", [False, True])
 def test_a_parameter_inside_and_outside_of_a_reentrant_checkpoint(spare):
     def main(ctx):
-        model = Shared(spare)
+        model = SharedCheckpointedLayer(spare)
         with geartrain.attach(parse(BUCKETS), model, torch.optim.SGD(model.parameters()), ctx):
-            model(inputs_of(ctx)).backward()
+            model(rank_inputs(ctx)).backward()
         return model.layer.weight.grad.tolist()
 
     if spare:  # so that the first gradient does not look like the end of backward
@@ -209,7 +209,7 @@ def test_a_parameter_inside_and_outside_of_a_reentrant_checkpoint(spare):
         assert run(main) == [[[6.0] * 3]] * 2
 
 
-def test_sparse_gradients_are_refused():
+def test_sparse_gradients_raise():
     def main(ctx):
         model = nn.Embedding(4, 2, sparse=True)
         with geartrain.attach(parse(BUCKETS), model, torch.optim.SGD(model.parameters()), ctx):
@@ -219,7 +219,7 @@ def test_sparse_gradients_are_refused():
         run(main)
 
 
-def test_a_parameter_that_is_thawed_inside_is_refused():
+def test_unfreezing_parameter_inside_block_raises():
     def main(ctx):
         model = Net()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -233,9 +233,9 @@ def test_a_parameter_that_is_thawed_inside_is_refused():
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_backward_that_broke_off(workers):
+def test_backward_after_failed_backward_raises_with_multiple_workers(workers):
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         hidden = torch.ones(2, 3, requires_grad=True)
         hidden.register_hook(lambda gradient: 1 / 0)
         with geartrain.attach(parse(BUCKETS), model, optimizer, ctx, num_microbatches=2):
@@ -243,7 +243,7 @@ def test_a_backward_that_broke_off(workers):
                 model(hidden).sum().backward()
             optimizer.zero_grad()
             for _ in range(2):
-                model(inputs_of(ctx)).sum().backward()
+                model(rank_inputs(ctx)).sum().backward()
         return model.weight.grad.tolist()
 
     if workers == 1:
@@ -253,25 +253,25 @@ def test_a_backward_that_broke_off(workers):
             run(main)
 
 
-def test_hooks_go_also_after_an_error_and_one_may_attach_again():
+def test_error_removes_hooks_and_allows_reattach():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with contextlib.suppress(ZeroDivisionError), geartrain.attach(parse(BUCKETS), model, optimizer, ctx):
-            assert hooks(model, optimizer) == 4
+            assert count_hooks(model, optimizer) == 4
             raise ZeroDivisionError
-        after = hooks(model, optimizer)
+        after = count_hooks(model, optimizer)
         with geartrain.attach(parse("synchronous:exchange=ring"), model, optimizer, ctx) as stepper:
             assert stepper is optimizer and geartrain.attached(stepper).state_dict() == {}
             with pytest.raises(StrategyError, match="already attached to this model or optimizer"):
                 geartrain.attach(parse("synchronous"), model, optimizer, ctx).__enter__()
         with pytest.raises(StrategyError, match="not attached"):
             geartrain.attached(optimizer)
-        return after, hooks(model, optimizer)
+        return after, count_hooks(model, optimizer)
 
     assert run(main) == [(0, 0)] * 2
 
 
-def refused(match, strategy="synchronous", *, model=None, optimizer=None, error=StrategyError, **options):
+def assert_attach_raises(match, strategy="synchronous", *, model=None, optimizer=None, error=StrategyError, **options):
     def main(ctx):
         mine = nn.Linear(3, 1) if model is None else model(ctx)
         step = torch.optim.SGD(mine.parameters(), lr=0.1) if optimizer is None else optimizer(mine)
@@ -282,32 +282,34 @@ def refused(match, strategy="synchronous", *, model=None, optimizer=None, error=
         run(main)
 
 
-def test_what_is_refused():
+def test_incompatible_attach_arguments_raise():
     instead = r".*attach synchronous instead.*parameter_server:servers=2`, which also starts the server"
-    refused(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
-    refused(r"(?s)peer_to_peer cannot be attached.*a part of the model", "peer_to_peer")
-    refused("single trains in one process", "single")
-    refused("num_microbatches=0", num_microbatches=0)
-    refused("nothing would be trained", model=lambda ctx: nn.Linear(3, 1).requires_grad_(False), optimizer=other)
-    refused(r"trains 2 parameter\(s\) that are not the model's", optimizer=other)
-    refused(r"worker\(s\) 1 attach something different", model=lambda ctx: nn.Linear(3, 1 + ctx.rank))
+    assert_attach_raises(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
+    assert_attach_raises(r"(?s)peer_to_peer cannot be attached.*a part of the model", "peer_to_peer")
+    assert_attach_raises("single trains in one process", "single")
+    assert_attach_raises("num_microbatches=0", num_microbatches=0)
+    assert_attach_raises(
+        "nothing would be trained", model=lambda ctx: nn.Linear(3, 1).requires_grad_(False), optimizer=foreign_optimizer
+    )
+    assert_attach_raises(r"trains 2 parameter\(s\) that are not the model's", optimizer=foreign_optimizer)
+    assert_attach_raises(r"worker\(s\) 1 attach something different", model=lambda ctx: nn.Linear(3, 1 + ctx.rank))
 
 
-def test_each_method_says_why_it_fits_no_loop():
-    """And the page does."""
-    names = {name for name in [*TABLE, *PREDICTED] if not parse(name).needs.attachable}
-    assert all(parse(name).no_loop or parse(name).roles(4).services for name in names)
+def test_non_attachable_strategies_give_a_reason():
+    """Also checks that docs/attach.md lists exactly these strategies."""
+    names = {name for name in [*STRATEGY_REGISTRY, *PREDICTION_ONLY] if not parse(name).requirements.attachable}
+    assert all(parse(name).attach_unsupported_reason or parse(name).roles(4).services for name in names)
     section = (DOCS / "attach.md").read_text(encoding="utf-8").split("## Which strategies")[1].split("###")[0]
     rows = [line.split("|")[1] for line in section.splitlines() if line.startswith("| `")]
     assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == names
 
 
-def other(model):
+def foreign_optimizer(model):
     return torch.optim.SGD(nn.Linear(3, 1).parameters(), lr=0.1)
 
 
-def test_steps_are_in_the_record():
-    record = SimulatedEngine().run(Train(BUCKETS, micro=2, steps=3), CLUSTER, workers=2)
+def test_optimizer_steps_are_recorded():
+    record = SimulatedEngine().run(UserLoop(BUCKETS, num_microbatches=2, steps=3), CLUSTER, workers=2)
     log = record.logs[0]
     ended = [mark for mark in log.steps if mark.end >= 0]
     assert [mark.step for mark in ended] == [0, 1, 2]

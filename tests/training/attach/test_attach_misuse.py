@@ -1,4 +1,4 @@
-"""A loop that goes round what is attached is told so, at its first step."""
+"""Tests that a loop which bypasses the attached strategy fails at its first step."""
 
 import pytest
 import torch
@@ -7,22 +7,22 @@ from torch import nn
 import geartrain
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.strategies import parse
-from tests.training.loops import inputs_of, run, small
+from tests.training.loops import make_linear_model, rank_inputs, run
 
 
-def take(ctx, model, optimizer, steps=2):
+def run_steps(ctx, model, optimizer, steps=2):
     for _ in range(steps):
         optimizer.zero_grad()
-        model(inputs_of(ctx)).sum().backward()
+        model(rank_inputs(ctx)).sum().backward()
         optimizer.step()
 
 
 @pytest.mark.parametrize("strategy", ["dear", "pipe_sgd"])
-def test_the_old_optimizer_under_a_strategy_that_owns_the_step(strategy):
+def test_stepping_original_optimizer_raises_if_strategy_owns_step(strategy):
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse(strategy), model, optimizer, ctx):
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
 
     with pytest.raises(RunError, match=r"step with the one that attach gives back: `with geartrain.attach") as caught:
         run(main)
@@ -30,17 +30,17 @@ def test_the_old_optimizer_under_a_strategy_that_owns_the_step(strategy):
 
 
 @pytest.mark.parametrize("strategy", ["dear", "diloco:period=2"])
-def test_another_optimizer_for_the_same_parameters(strategy):
+def test_second_optimizer_on_same_parameters_raises(strategy):
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse(strategy), model, optimizer, ctx):
-            take(ctx, model, torch.optim.Adam(model.parameters()))
+            run_steps(ctx, model, torch.optim.Adam(model.parameters()))
 
     with pytest.raises(RunError, match="another optimizer than the attached one, a Adam, steps the same parameters"):
         run(main)
 
 
-def test_optimizers_that_have_nothing_to_do_with_it():
+def test_unrelated_and_nested_optimizers_are_allowed():
     class Nested(torch.optim.SGD):
         """Steps through another optimizer of the same parameters."""
 
@@ -48,33 +48,33 @@ def test_optimizers_that_have_nothing_to_do_with_it():
             torch.optim.SGD(self.param_groups[0]["params"], lr=0.5).step()
 
     def main(ctx):
-        model, _ = small(ctx)
-        other, its = small(ctx)
+        model, _ = make_linear_model(ctx)
+        other, its = make_linear_model(ctx)
         with geartrain.attach(parse("synchronous"), model, Nested(model.parameters(), lr=0.5), ctx) as optimizer:
-            take(ctx, other, its)
-            take(ctx, model, optimizer)
+            run_steps(ctx, other, its)
+            run_steps(ctx, model, optimizer)
         return model.weight.tolist()
 
     first, second = run(main)
     assert first == second
 
 
-class Doubled(torch.optim.SGD):
-    """Two steps of its base in one."""
+class DoubleStepSGD(torch.optim.SGD):
+    """An SGD optimizer that calls `super().step()` twice per step."""
 
     def step(self, closure=None):
         super().step()
         super().step()
 
 
-def test_a_step_made_of_steps_is_one():
+def test_nested_super_steps_count_as_one_step():
     def main(ctx):
         found = []
-        for kind, rate in ((torch.optim.SGD, 0.5), (Doubled, 0.25)):
-            model, _ = small(ctx)
+        for kind, rate in ((torch.optim.SGD, 0.5), (DoubleStepSGD, 0.25)):
+            model, _ = make_linear_model(ctx)
             optimizer = kind(model.parameters(), lr=rate)
             with geartrain.attach(parse("diloco:period=2"), model, optimizer, ctx):
-                take(ctx, model, optimizer, steps=3)
+                run_steps(ctx, model, optimizer, steps=3)
             found.append(model.weight.tolist())
         return found
 
@@ -82,36 +82,36 @@ def test_a_step_made_of_steps_is_one():
         assert plain == doubled
 
 
-def changed(change, match):
+def assert_change_raises(change, match):
     def main(ctx):
         model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
         with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
             change(model, optimizer)
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
 
     with pytest.raises(RunError, match=match) as caught:
         run(main)
     assert caught.value.step == 2
 
 
-def test_what_is_trained_stays_as_it_was_attached():
-    changed(lambda model, _: model[0].requires_grad_(False), "0.weight, 0.bias became frozen")
-    changed(lambda model, _: model.append(nn.Linear(1, 1)), "2.weight, 2.bias became trainable")
-    changed(
+def test_changing_trainable_parameters_raises():
+    assert_change_raises(lambda model, _: model[0].requires_grad_(False), "0.weight, 0.bias became frozen")
+    assert_change_raises(lambda model, _: model.append(nn.Linear(1, 1)), "2.weight, 2.bias became trainable")
+    assert_change_raises(
         lambda _, optimizer: optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]}),
         "parameters inside the block that are not the model's",
     )
 
 
-def test_gradients_that_came_without_a_hook():
+def test_manually_assigned_gradients_are_synced():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
             for _ in range(2):
                 parameters = list(model.parameters())
-                found = torch.autograd.grad(model(inputs_of(ctx)).sum(), parameters)
+                found = torch.autograd.grad(model(rank_inputs(ctx)).sum(), parameters)
                 for parameter, gradient in zip(parameters, found, strict=True):
                     parameter.grad = gradient
                 optimizer.step()
@@ -120,32 +120,32 @@ def test_gradients_that_came_without_a_hook():
     assert run(main) == [[[3.0] * 3]] * 2
 
 
-def test_after_the_block():
+def test_optimizer_wrapper_can_be_reattached_after_block():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse("dear"), model, optimizer, ctx) as stepper:
             running = geartrain.attached(stepper)
-            take(ctx, model, stepper)
+            run_steps(ctx, model, stepper)
         with pytest.raises(RunError, match="the block of attach has ended, and this optimizer with it"):
             stepper.step()
         with pytest.raises(StrategyError, match="the attach block has ended"):
             running.load_state_dict({})
-        # The name that the first block gave is what a second one is given.
+        # Pass the first block's optimizer wrapper to a second block.
         with geartrain.attach(parse("synchronous"), model, stepper, ctx) as again:
             assert again is optimizer
-            take(ctx, model, again)
+            run_steps(ctx, model, again)
         return model.weight.tolist()
 
     first, second = run(main)
     assert first == second
 
 
-def test_a_block_is_opened_once_and_not_forgotten():
+def test_attach_block_must_be_entered_exactly_once():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         block = geartrain.attach(parse("synchronous"), model, optimizer, ctx)
         with block:
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
         with pytest.raises(StrategyError, match=r"call attach\(...\) again"), block:
             pass
         with pytest.warns(RuntimeWarning, match="without `with` does nothing"):
@@ -154,17 +154,17 @@ def test_a_block_is_opened_once_and_not_forgotten():
     run(main, 1)
 
 
-def test_optimizers_that_differ_between_workers():
+def test_mismatched_optimizers_across_workers_raise():
     def rates(ctx):
-        model, _ = small(ctx)
+        model, _ = make_linear_model(ctx)
         with geartrain.attach(parse("synchronous"), model, torch.optim.SGD(model.parameters(), lr=1.0 + ctx.rank), ctx):
             pass
 
     def trained(ctx):
-        model, _ = small(ctx)
+        model, _ = make_linear_model(ctx)
         optimizer = torch.optim.Adam(model.parameters())
         if ctx.rank == 0:
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
         with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
             pass
 
@@ -173,24 +173,24 @@ def test_optimizers_that_differ_between_workers():
             run(main)
 
 
-def test_what_the_optimizer_keeps_becomes_that_of_worker_0():
+def test_optimizer_state_is_broadcast_from_worker_0():
     def main(ctx):
-        model, _ = small(ctx)
+        model, _ = make_linear_model(ctx)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
-        take(ctx, model, optimizer)  # with other gradients on each worker
+        run_steps(ctx, model, optimizer)  # with other gradients on each worker
         with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
         return model.weight.tolist()
 
     first, second = run(main)
     assert first == second
 
 
-def weighted(ask, workers=2):
+def run_with_batch_weights(ask, workers=2):
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         with geartrain.attach(parse("synchronous"), model, optimizer, ctx, batch_weight=lambda: ask(ctx.rank)):
-            take(ctx, model, optimizer)
+            run_steps(ctx, model, optimizer)
         return model.weight.grad.tolist()
 
     return run(main, workers)
@@ -205,24 +205,24 @@ def weighted(ask, workers=2):
         ((0.5, None), "0.5, nan"),
     ],
 )
-def test_batch_weights_that_are_no_shares(weights, told):
+def test_invalid_batch_weights_raise(weights, told):
     with pytest.raises(RunError, match=told):
-        weighted(lambda rank: weights[rank])
+        run_with_batch_weights(lambda rank: weights[rank])
 
 
-def test_a_batch_weight_is_asked_for_in_each_step():
+def test_non_callable_batch_weight_raises():
     with pytest.raises(StrategyError, match=r"is a function that gives .*, and not 0\.0"):
         geartrain.attach(parse("synchronous"), nn.Linear(1, 1), None, None, batch_weight=0.0)
 
 
-def test_batch_weights_are_asked_once_a_step():
+def test_batch_weight_is_called_once_per_step():
     asked = []
 
     def ask(rank):
         asked.append(rank)
         return (0.25, 0.75)[rank]
 
-    assert weighted(ask) == [[[0.25 * 2 + 0.75 * 4] * 3]] * 2
+    assert run_with_batch_weights(ask) == [[[0.25 * 2 + 0.75 * 4] * 3]] * 2
     assert sorted(asked) == [0, 0, 1, 1]
     with pytest.raises(RunError, match=r"0.5, which add up to 0.5"):
-        weighted(lambda rank: 0.5, workers=1)
+        run_with_batch_weights(lambda rank: 0.5, workers=1)

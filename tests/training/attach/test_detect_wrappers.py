@@ -1,4 +1,4 @@
-"""What exchanges already is refused, wherever it stands; what does not, or no more, is not."""
+"""Tests that `attach` rejects models and optimizers that already synchronize, and accepts others."""
 
 import gc
 
@@ -12,8 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 import geartrain
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.strategies import parse
-from geartrain.training.attach.detect_wrappers import refuse_other_exchange
-from tests.training.loops import inputs_of, run
+from geartrain.training.attach.detect_wrappers import check_model_not_distributed
+from tests.training.loops import rank_inputs, run
 
 
 def net():
@@ -25,11 +25,11 @@ def sgd(model):
     return torch.optim.SGD(model.parameters(), lr=0.1)
 
 
-def steps(ctx, given, called, optimizer=None, strategy="diloco:period=2", between=lambda model: None):
+def run_attached_steps(ctx, given, called, optimizer=None, strategy="diloco:period=2", between=lambda model: None):
     with geartrain.attach(parse(strategy), given, optimizer or sgd(given), ctx) as optimizer:
         for _ in range(2):
             optimizer.zero_grad()
-            called(inputs_of(ctx)).square().sum().backward()
+            called(rank_inputs(ctx)).square().sum().backward()
             between(given)
             optimizer.step()
 
@@ -64,8 +64,8 @@ def sharded_with_its_parent(model):
     return model, fully_shard(nn.Sequential(model))
 
 
-class OwnWrapper(nn.Module):
-    """As libraries do it: hooks on the nodes that accumulate gradients, which it therefore keeps."""
+class CustomWrapper(nn.Module):
+    """A wrapper that holds the parameters' `AccumulateGrad` nodes, as third-party libraries do to hook them."""
 
     def __init__(self, model):
         super().__init__()
@@ -77,7 +77,7 @@ class OwnWrapper(nn.Module):
 
 
 def own_wrapper_around(model):
-    return model, OwnWrapper(model)
+    return model, CustomWrapper(model)
 
 
 @pytest.mark.parametrize(
@@ -93,51 +93,51 @@ def own_wrapper_around(model):
         (own_wrapper_around, "OwnWrapper around the model"),
     ],
 )
-def test_a_model_that_is_exchanged_for_is_refused(wrap, named):
+def test_already_wrapped_model_raises(wrap, named):
     def main(ctx):
         given, called = wrap(net())
-        steps(ctx, given, called or given)
+        run_attached_steps(ctx, given, called or given)
 
     with pytest.raises(StrategyError, match=rf"{named} exchanges gradients already(?s:.*)give attach the plain model"):
         run(main)
 
 
-def test_a_wrapper_made_inside_the_block_is_refused():
+def test_wrapping_inside_block_raises():
     def main(ctx):
         model = net()
         with geartrain.attach(parse("synchronous"), model, sgd(model), ctx):
-            nn.Sequential(model)  # exchanges nothing
+            nn.Sequential(model)  # not a parallel wrapper
             DistributedDataParallel(model)
 
     with pytest.raises(StrategyError, match="DistributedDataParallel around a model that is attached"):
         run(main)
 
 
-def test_sharding_inside_the_block_is_refused():
+def test_sharding_inside_block_raises():
     def main(ctx):
         model = net()
-        steps(ctx, model, lambda inputs: fully_shard(model)(inputs))
+        run_attached_steps(ctx, model, lambda inputs: fully_shard(model)(inputs))
 
     with pytest.raises(RunError, match=r"0.weight, 0.bias, 2.weight became trainable"):
         run(main)
 
 
-def test_what_exchanges_no_more_is_no_hindrance():
+def test_discarded_wrapper_is_ignored():
     def main(ctx):
         model = net()
         wrapped = DistributedDataParallel(model)
         with pytest.raises(StrategyError):
-            refuse_other_exchange(model)
+            check_model_not_distributed(model)
         del wrapped
         gc.collect()
-        loss = model(inputs_of(ctx)).sum()  # a graph keeps the nodes of the gradients, too
-        steps(ctx, model, model)
+        loss = model(rank_inputs(ctx)).sum()  # a live graph also holds the AccumulateGrad nodes
+        run_attached_steps(ctx, model, model)
         return loss.item()
 
     assert len(run(main)) == 2
 
 
-class Talking(torch.optim.SGD):
+class AllReducingSGD(torch.optim.SGD):
     """Averages gradients in its step, over the default group."""
 
     def step(self, closure=None):
@@ -148,7 +148,7 @@ class Talking(torch.optim.SGD):
 
 
 @pytest.mark.filterwarnings("ignore:.torch.jit:DeprecationWarning")
-def test_optimizers_that_exchange_are_refused():
+def test_communicating_optimizers_raise():
     from torch.distributed import optim
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
@@ -159,19 +159,19 @@ def test_optimizers_that_exchange_are_refused():
         return optim.PostLocalSGDOptimizer(sgd(model), PeriodicModelAverager(period=4))
 
     def talking(model):
-        return Talking(model.parameters(), lr=0.1)
+        return AllReducingSGD(model.parameters(), lr=0.1)
 
     for make, error in ((zero, StrategyError), (averaging, StrategyError), (talking, RunError)):
 
         def main(ctx, make=make):
             model = net()
-            steps(ctx, model, model, make(model))
+            run_attached_steps(ctx, model, model, make(model))
 
         with pytest.raises(error, match=r"communicates with other ranks(?s:.*)a plain optimizer"):
             run(main)
 
 
-def test_a_loop_that_averages_gradients_itself_is_refused():
+def test_manual_gradient_all_reduce_raises():
     def average(model):
         for parameter in model.parameters():
             dist.all_reduce(parameter.grad)
@@ -179,13 +179,13 @@ def test_a_loop_that_averages_gradients_itself_is_refused():
 
     def main(ctx):
         model = net()
-        steps(ctx, model, model, between=average)
+        run_attached_steps(ctx, model, model, between=average)
 
     with pytest.raises(RunError, match="leave out the all-reduce of the gradients"):
         run(main)
 
 
-def test_a_loop_may_send_other_things_between_backward_and_step():
+def test_unrelated_collectives_before_step_are_allowed():
     def log(model):
         dist.all_reduce(torch.ones(1))
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -193,6 +193,6 @@ def test_a_loop_may_send_other_things_between_backward_and_step():
     def main(ctx):
         for strategy in ("diloco:period=2", "synchronous"):
             model = net()
-            steps(ctx, model, model, strategy=strategy, between=log)
+            run_attached_steps(ctx, model, model, strategy=strategy, between=log)
 
     run(main)

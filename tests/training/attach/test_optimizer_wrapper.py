@@ -1,4 +1,4 @@
-"""Strategies that own the step: the loop has a facade of its optimizer."""
+"""Tests of the optimizer wrapper used by strategies that control the optimizer step."""
 
 import itertools
 from dataclasses import dataclass
@@ -7,28 +7,28 @@ from typing import ClassVar
 import torch
 
 import geartrain
-from geartrain.training.core.hooks import Attachment
-from geartrain.training.core.strategy import Needs, Strategy
-from tests.training.loops import inputs_of, run, small
+from geartrain.training.core.hooks import StepHooks
+from geartrain.training.core.strategy import Requirements, Strategy
+from tests.training.loops import make_linear_model, rank_inputs, run
 
 
-class Halting(Attachment):
-    """Steps in every second step of the loop only."""
+class SkippingHooks(StepHooks):
+    """Hooks that record their calls and skip every other optimizer step."""
 
     owns_step: ClassVar[bool] = True
 
     def __init__(self):
         self.calls = []
 
-    def gradients_ready(self):
+    def after_backward(self):
         self.calls.append("gradients")
 
     def before_step(self):
         self.calls.append("before")
 
-    def step(self, take):
+    def step(self, optimizer_step):
         if self.calls.count("before") % 2 == 0:
-            take()
+            optimizer_step()
             self.calls.append("taken")
 
     def after_step(self):
@@ -45,33 +45,33 @@ class Halting(Attachment):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Halts(Strategy):
+class SkippingStrategy(Strategy):
     name: ClassVar[str] = "halts"
-    needs: ClassVar[Needs] = Needs(attachable=True)
+    requirements: ClassVar[Requirements] = Requirements(attachable=True)
 
     def bind(self, ctx, task):
         raise NotImplementedError
 
-    def cost(self, workload, place, batch):
+    def cost(self, workload, placement, batch):
         raise NotImplementedError
 
     def attach(self, ctx, loop):
-        return Halting()
+        return SkippingHooks()
 
 
-def test_a_facade_for_strategies_that_own_the_step():
+def test_wrapper_routes_step_through_strategy():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         before = optimizer.state_dict()
         early = torch.optim.lr_scheduler.StepLR(optimizer, 10)
-        with geartrain.attach(Halts(), model, optimizer, ctx) as stepper:
+        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as stepper:
             assert stepper is not optimizer and isinstance(stepper, torch.optim.Optimizer)
             assert stepper.param_groups is optimizer.param_groups and stepper.defaults is optimizer.defaults
             scheduler = torch.optim.lr_scheduler.StepLR(stepper, 1, 0.5)
             weights, running = [], geartrain.attached(stepper)
             for _ in range(4):
                 stepper.zero_grad()
-                model(inputs_of(ctx)).sum().backward()
+                model(rank_inputs(ctx)).sum().backward()
                 stepper.step()
                 scheduler.step()
                 weights.append(model.weight.detach().clone())
@@ -87,14 +87,14 @@ def test_a_facade_for_strategies_that_own_the_step():
     assert run(main, 1) == [([False, True, False], ["finish", "close"])]
 
 
-def test_a_facade_under_a_gradient_scaler():
+def test_wrapper_works_with_grad_scaler():
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
-        with geartrain.attach(Halts(), model, optimizer, ctx) as stepper:
+        with geartrain.attach(SkippingStrategy(), model, optimizer, ctx) as stepper:
             for _ in range(2):
                 stepper.zero_grad()
-                scaler.scale(model(inputs_of(ctx)).sum()).backward()
+                scaler.scale(model(rank_inputs(ctx)).sum()).backward()
                 scaler.unscale_(stepper)
                 scaler.step(stepper)
                 scaler.update()

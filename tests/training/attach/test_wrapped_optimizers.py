@@ -1,6 +1,6 @@
-"""Optimizers as Accelerate and Lightning Fabric wrap them: they have nothing of their own and decide when to step.
+"""Tests `attach` with optimizers wrapped by Accelerate or Lightning Fabric.
 
-The two stand-ins are made as theirs are; where the libraries are installed, theirs are tried, too.
+Two fakes mimic those wrappers. The real ones are tested too if the libraries are installed.
 """
 
 import pytest
@@ -9,8 +9,8 @@ import torch
 import geartrain
 from geartrain.common.errors import StrategyError
 from geartrain.strategies import parse
-from geartrain.training.attach.optimizer_wrapper import stepping
-from tests.training.loops import inputs_of, run, small
+from geartrain.training.attach.optimizer_wrapper import innermost_optimizer
+from tests.training.loops import make_linear_model, rank_inputs, run
 
 
 class Prepared(torch.optim.Optimizer):
@@ -56,7 +56,7 @@ class SetUp:
 
 def weights(wrap, strategy, backwards):
     def main(ctx):
-        model, optimizer = small(ctx)
+        model, optimizer = make_linear_model(ctx)
         given = wrap(optimizer)
         with geartrain.attach(parse(strategy), model, given, ctx, num_microbatches=backwards) as stepper:
             assert stepper is given
@@ -64,14 +64,14 @@ def weights(wrap, strategy, backwards):
             for _ in range(4):
                 stepper.zero_grad()
                 for _ in range(1 if isinstance(given, Prepared) else backwards):
-                    (model(inputs_of(ctx)).square().sum() / backwards).backward()
+                    (model(rank_inputs(ctx)).square().sum() / backwards).backward()
                 stepper.step()
         return model.weight.tolist()
 
     return run(main)
 
 
-def test_only_steps_that_are_taken_count():
+def test_skipped_wrapper_steps_are_not_counted():
     """In 4 calls an optimizer that skips every second one takes 2 steps, and local models are averaged after them."""
     first, second = weights(Prepared, "diloco:period=2", 2)
     assert first == second
@@ -82,26 +82,26 @@ def test_a_wrapper_that_always_steps_changes_nothing():
 
 
 @pytest.mark.parametrize("wrap", [Prepared, SetUp])
-def test_strategies_that_own_the_step_refuse_it(wrap):
+def test_step_owning_strategy_rejects_wrapped_optimizer(wrap):
     with pytest.raises(StrategyError, match=r"dear decides itself when to step, and so does (Prepared|SetUp)"):
         weights(wrap, "dear", 1)
 
 
-def test_a_wrapper_that_hides_its_optimizer():
+def test_wrapper_without_optimizer_attribute_raises():
     class Hiding(Prepared):
         def __init__(self, optimizer):
             self.inner = optimizer
 
     with pytest.raises(StrategyError, match="Hiding has no parameters, and its"):
-        stepping(Hiding(torch.optim.SGD([torch.ones(1, requires_grad=True)])))
+        innermost_optimizer(Hiding(torch.optim.SGD([torch.ones(1, requires_grad=True)])))
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_the_libraries_own():
+def test_accelerate_and_fabric_optimizers_are_unwrapped():
     accelerate = pytest.importorskip("accelerate")
     fabric = pytest.importorskip("lightning.fabric")
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
     prepared = accelerate.Accelerator(cpu=True).prepare(optimizer)
-    assert prepared is not optimizer and stepping(prepared) is optimizer
+    assert prepared is not optimizer and innermost_optimizer(prepared) is optimizer
     set_up = fabric.Fabric(accelerator="cpu", devices=1).setup_optimizers(optimizer)
-    assert set_up is not optimizer and stepping(set_up) is optimizer
+    assert set_up is not optimizer and innermost_optimizer(set_up) is optimizer

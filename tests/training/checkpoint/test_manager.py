@@ -1,4 +1,4 @@
-"""Files of checkpoints: what goes in comes out, and only what is complete is found."""
+"""Tests of checkpoint round trips, atomicity and corruption handling."""
 
 import os
 import pickle
@@ -10,29 +10,35 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
-from geartrain.common.write import used_alone
+from geartrain.common.write import lock_folder
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.trace.files import read_sealed, sealed
-from geartrain.perf.trace.joining import read_part
+from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
+from geartrain.perf.trace.log_segments import load_log_segment
 from geartrain.strategies import parse
 from geartrain.training.checkpoint import serialization
-from geartrain.training.checkpoint.files import checksum_of
-from geartrain.training.checkpoint.manager import Checkpoints, checkpoints, latest, read_info, whole_record
+from geartrain.training.checkpoint.files import file_checksum
+from geartrain.training.checkpoint.manager import (
+    CheckpointConfig,
+    latest_checkpoint,
+    list_checkpoints,
+    merge_earlier_logs,
+    read_checkpoint_metadata,
+)
 from geartrain.training.checkpoint.serialization import read_state, write_state
-from geartrain.training.trainer import Training
-from tests.conformance.tasks import Curve
+from geartrain.training.trainer import Trainer
+from tests.conformance.tasks import CurveFitTask
 
 CLUSTER = load_cluster("ethernet-10g")
 
 
 def train(folder, *, steps=5, every=2, task=None, **settings):
-    kept = Checkpoints(folder=folder, every=every, **settings)
-    main = Training(strategy=parse("synchronous"), task=task or Curve(), steps=steps, batch=8, checkpoints=kept)
+    kept = CheckpointConfig(folder=folder, every=every, **settings)
+    main = Trainer(strategy=parse("synchronous"), task=task or CurveFitTask(), steps=steps, batch=8, checkpoints=kept)
     return SimulatedEngine().run(main, CLUSTER, workers=2)
 
 
-def test_state_keeps_its_kinds(tmp_path):
+def test_state_round_trip_preserves_types(tmp_path):
     state = {
         "a": {0: torch.arange(3.0), "b.c": torch.tensor(4, dtype=torch.int32)},
         "a.b": {"c": torch.ones(2, dtype=torch.bfloat16)},
@@ -47,34 +53,34 @@ def test_state_keeps_its_kinds(tmp_path):
     assert found["view"].tolist() == [3, 4]
 
 
-def test_other_tools_find_the_model(tmp_path):
+def test_pytorch_reader_finds_tensors_by_name(tmp_path):
     from torch.distributed.checkpoint import FileSystemReader
 
     train(tmp_path)
-    names = FileSystemReader(latest(tmp_path) / "rank-000").read_metadata().state_dict_metadata
+    names = FileSystemReader(latest_checkpoint(tmp_path) / "rank-000").read_metadata().state_dict_metadata
     assert {"worker.model.0.weight", "worker.optimizer.state.0.exp_avg"} <= set(names)
 
 
-def test_only_complete_ones_are_found(tmp_path):
+def test_incomplete_checkpoints_are_ignored(tmp_path):
     train(tmp_path)
     (tmp_path / "step-00000009").mkdir()
     (tmp_path / ".step-00000006").mkdir()
-    assert [path.name for path in checkpoints(tmp_path)] == ["step-00000002", "step-00000004"]
-    assert latest(tmp_path / "nothing") is None
-    train(tmp_path, steps=7, resume=latest(tmp_path))
-    assert [path.name for path in checkpoints(tmp_path)] == ["step-00000004", "step-00000006"]
+    assert [path.name for path in list_checkpoints(tmp_path)] == ["step-00000002", "step-00000004"]
+    assert latest_checkpoint(tmp_path / "nothing") is None
+    train(tmp_path, steps=7, resume=latest_checkpoint(tmp_path))
+    assert [path.name for path in list_checkpoints(tmp_path)] == ["step-00000004", "step-00000006"]
     assert not (tmp_path / ".step-00000006").exists() and (tmp_path / "step-00000009").exists()  # not ours
 
 
-def test_starting_anew_forgets_what_was_there(tmp_path):
+def test_fresh_run_removes_old_checkpoints(tmp_path):
     train(tmp_path, steps=9)
     train(tmp_path, steps=3)
-    assert [path.name for path in checkpoints(tmp_path)] == ["step-00000002"]
+    assert [path.name for path in list_checkpoints(tmp_path)] == ["step-00000002"]
     assert len(list((tmp_path / "log").iterdir())) == 2
 
 
-def test_a_failed_run_leaves_the_last_complete_one(tmp_path):
-    class Failing(Curve):
+def test_failed_run_keeps_last_complete_checkpoint(tmp_path):
+    class Failing(CurveFitTask):
         def loss(self, model, batch):
             self.__dict__["count"] = self.__dict__.get("count", 0) + 1
             if self.__dict__["count"] == 7:  # two workers: in the fourth step
@@ -83,30 +89,30 @@ def test_a_failed_run_leaves_the_last_complete_one(tmp_path):
 
     with pytest.raises(Exception, match="no more"):
         train(tmp_path, task=Failing())
-    assert read_info(latest(tmp_path)).step == 2
+    assert read_checkpoint_metadata(latest_checkpoint(tmp_path)).step == 2
 
 
-def test_what_cannot_be_read_is_named(tmp_path):
+def test_unreadable_checkpoint_raises(tmp_path):
     with pytest.raises(ConfigurationError, match="cannot read checkpoint"):
-        read_info(tmp_path)
+        read_checkpoint_metadata(tmp_path)
     train(tmp_path)
-    last = latest(tmp_path)
+    last = latest_checkpoint(tmp_path)
     (last / "rank-001" / "__0_0.distcp").write_bytes(b"")
     with pytest.raises(ConfigurationError, match=r"is damaged: rank-001/.* is not as it was written"):
         train(tmp_path, resume=last)
     with pytest.raises(ConfigurationError, match="every -1 steps"):
-        Checkpoints(folder=tmp_path, every=-1)
+        CheckpointConfig(folder=tmp_path, every=-1)
 
 
 def test_saving_takes_no_virtual_time(tmp_path):
     plain = SimulatedEngine().run(
-        Training(strategy=parse("synchronous"), task=Curve(), steps=5, batch=8), CLUSTER, workers=2
+        Trainer(strategy=parse("synchronous"), task=CurveFitTask(), steps=5, batch=8), CLUSTER, workers=2
     )
     assert train(tmp_path).logs == plain.logs
 
 
-class Evil:
-    """Unpickled, it makes a folder."""
+class MaliciousPickle:
+    """An object that creates a folder when it is unpickled."""
 
     def __init__(self, path):
         self.path = path
@@ -116,20 +122,20 @@ class Evil:
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-def test_a_checkpoint_from_elsewhere_runs_nothing(tmp_path):
+def test_untrusted_checkpoint_cannot_run_code(tmp_path):
     made = tmp_path / "made"
     write_state(tmp_path / "table", {"a": torch.ones(1)})
-    (tmp_path / "table" / ".metadata").write_bytes(pickle.dumps(Evil(made)))
-    rest = pickle.dumps({"a": Evil(made)})
+    (tmp_path / "table" / ".metadata").write_bytes(pickle.dumps(MaliciousPickle(made)))
+    rest = pickle.dumps({"a": MaliciousPickle(made)})
     flat = {"everything else": torch.frombuffer(bytearray(rest), dtype=torch.uint8)}
     save(flat, storage_writer=FileSystemWriter(tmp_path / "rest"), no_dist=True)
     for name in ("table", "rest"):
         with pytest.raises(ConfigurationError, match=r"names posix.mkdir, which is not plain data"):
             read_state(tmp_path / name)
     with pytest.raises(pickle.UnpicklingError, match=r"names posix\.mkdir"):
-        read_part(pickle.dumps(Evil(made)))
+        load_log_segment(pickle.dumps(MaliciousPickle(made)))
     with pytest.raises(pickle.UnpicklingError, match="no part of a log"):
-        read_part(pickle.dumps([1]))
+        load_log_segment(pickle.dumps([1]))
     assert not made.exists()
 
 
@@ -143,31 +149,34 @@ def test_a_checkpoint_from_elsewhere_runs_nothing(tmp_path):
         ({"state": {"/dev/zero": "0"}}, "/dev/zero is not as it was written"),  # and is not read for ever
     ],
 )
-def test_what_a_checkpoint_says_of_itself_is_checked(changes, words, tmp_path):
+def test_invalid_metadata_raises(changes, words, tmp_path):
     train(tmp_path)
-    told = read_sealed(latest(tmp_path) / "checkpoint.json", "checkpoint")
-    (latest(tmp_path) / "checkpoint.json").write_bytes(sealed({**told, **changes}))
+    told = read_checksummed_json(latest_checkpoint(tmp_path) / "checkpoint.json", "checkpoint")
+    (latest_checkpoint(tmp_path) / "checkpoint.json").write_bytes(checksummed_json({**told, **changes}))
     with pytest.raises(ConfigurationError, match=words):
-        read_info(checkpoints(tmp_path)[-1]).check_files()
+        read_checkpoint_metadata(list_checkpoints(tmp_path)[-1]).verify_checksums()
 
 
-def test_a_log_that_holds_something_else_is_left_out(tmp_path):
+def test_log_segment_of_wrong_type_is_skipped(tmp_path):
     whole = train(tmp_path)
     part = tmp_path / "log" / "00000004-001.pickle"
     part.write_bytes(pickle.dumps([1]))
-    told = read_sealed(latest(tmp_path) / "checkpoint.json", "checkpoint")
-    told["log"][part.name] = checksum_of(part)
-    (latest(tmp_path) / "checkpoint.json").write_bytes(sealed(told))
-    assert "the first 4 steps are missing" in whole_record(whole, read_info(latest(tmp_path)))[1][0]
+    told = read_checksummed_json(latest_checkpoint(tmp_path) / "checkpoint.json", "checkpoint")
+    told["log"][part.name] = file_checksum(part)
+    (latest_checkpoint(tmp_path) / "checkpoint.json").write_bytes(checksummed_json(told))
+    assert (
+        "the first 4 steps are missing"
+        in merge_earlier_logs(whole, read_checkpoint_metadata(latest_checkpoint(tmp_path)))[1][0]
+    )
 
 
-def test_what_could_not_be_read_again_is_not_saved(tmp_path):
+def test_saving_unloadable_state_raises(tmp_path):
     with pytest.raises(ConfigurationError, match=r"cannot be saved: it names .*Curve.*\n  let state_dict\(\) give"):
-        write_state(tmp_path / "state", {"kept": Curve})
+        write_state(tmp_path / "state", {"kept": CurveFitTask})
 
 
-def flipped(path, count=64):
-    """Some bits of a file, as a bad disk leaves them."""
+def flip_random_bits(path, count=64):
+    """Flip `count` random bits in a file to simulate disk corruption."""
     content, random = bytearray(path.read_bytes()), Random(0)
     for _ in range(count):
         content[random.randrange(len(content))] ^= 1 << random.randrange(8)
@@ -176,48 +185,48 @@ def flipped(path, count=64):
 
 @pytest.mark.parametrize("name", ["rank-000/__0_0.distcp", "rank-001/.metadata", "checkpoint.json"])
 @pytest.mark.parametrize("count", [1, 64])
-def test_a_damaged_one_is_named_and_the_one_before_it_used(name, count, tmp_path):
+def test_corrupt_checkpoint_warns_and_falls_back(name, count, tmp_path):
     whole = train(tmp_path, steps=7)
-    flipped(tmp_path / "step-00000006" / name, count)
+    flip_random_bits(tmp_path / "step-00000006" / name, count)
     with pytest.warns(UserWarning, match="step-00000006.*the one before it is used"):
-        found = latest(tmp_path)
+        found = latest_checkpoint(tmp_path)
     assert found.name == "step-00000004"
     again = train(tmp_path, steps=7, resume=found)
     assert [one["losses"] for one in again.results] == [one["losses"] for one in whole.results]
-    assert latest(tmp_path).name == "step-00000006"  # made anew
+    assert latest_checkpoint(tmp_path).name == "step-00000006"  # rewritten
 
 
-def test_without_a_sound_one_there_is_none(tmp_path):
+def test_latest_is_none_if_all_are_corrupt(tmp_path):
     train(tmp_path)
-    for path in checkpoints(tmp_path):
+    for path in list_checkpoints(tmp_path):
         (path / "rank-000" / ".metadata").unlink()
     with pytest.warns(UserWarning, match="there is none before it"):
-        assert latest(tmp_path) is None
+        assert latest_checkpoint(tmp_path) is None
 
 
-def test_a_damaged_log_is_told_and_the_rest_kept(tmp_path):
+def test_corrupt_log_is_reported_and_rest_is_kept(tmp_path):
     whole = train(tmp_path, steps=7)
-    path = latest(tmp_path)
-    saved = read_info(path)
+    path = latest_checkpoint(tmp_path)
+    saved = read_checkpoint_metadata(path)
     rest = train(tmp_path, steps=7, resume=path)
-    joined, missing = whole_record(rest, saved)
+    joined, missing = merge_earlier_logs(rest, saved)
     assert len(joined.logs[0].steps) == len(whole.logs[0].steps) == 7 and missing == ()
-    flipped(tmp_path / "log" / "00000002-001.pickle")
-    joined, missing = whole_record(rest, saved)
+    flip_random_bits(tmp_path / "log" / "00000002-001.pickle")
+    joined, missing = merge_earlier_logs(rest, saved)
     assert [mark.step for mark in joined.logs[0].steps] == [2, 3, 4, 5, 6]
     assert "00000002-001.pickle" in missing[0] and "the first 2 steps are missing" in missing[0]
     (tmp_path / "log" / "00000006-000.pickle").unlink()
-    assert "the first 6 steps are missing" in whole_record(rest, saved)[1][0]
+    assert "the first 6 steps are missing" in merge_earlier_logs(rest, saved)[1][0]
 
 
 def test_two_runs_do_not_save_to_one_folder(tmp_path):
     tmp_path.joinpath("run").mkdir()
-    with used_alone(tmp_path / "run"), pytest.raises(TaskError, match="another run is writing to"):
+    with lock_folder(tmp_path / "run"), pytest.raises(TaskError, match="another run is writing to"):
         train(tmp_path / "run")
     train(tmp_path / "run")
 
 
-def test_a_full_disk_leaves_the_checkpoint_before(tmp_path, monkeypatch):
+def test_full_disk_keeps_previous_checkpoint(tmp_path, monkeypatch):
     train(tmp_path, steps=3)
     writer, calls = serialization.FileSystemWriter.write_data, []
 
@@ -231,5 +240,5 @@ def test_a_full_disk_leaves_the_checkpoint_before(tmp_path, monkeypatch):
     with pytest.raises(OutputError, match=r"\.step-00000004.*No space left on device") as caught:
         train(tmp_path, steps=7)
     assert len(caught.value.record.logs[0].steps) == 4  # what had been computed is there
-    assert latest(tmp_path).name == "step-00000002"
+    assert latest_checkpoint(tmp_path).name == "step-00000002"
     assert [path for path in (tmp_path / ".step-00000004").rglob("*") if path.is_file()] == []

@@ -1,4 +1,4 @@
-"""Settings say by their types what they may be, and running parts by names what they save."""
+"""Tests of option validation and of the `Stateful` mixin."""
 
 from dataclasses import dataclass, fields
 from typing import Annotated, Literal
@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.authoring import Count, Momentum, Positive, Range, Share, Size, Stateful, Strategy
+from geartrain.training.authoring import Count, Momentum, Positive, Proportion, Range, Size, Stateful, Strategy
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sample(Strategy):
+class SampleStrategy(Strategy):
     name = "sample"
 
     period: Count = 4
@@ -21,15 +21,15 @@ class Sample(Strategy):
     payload: Annotated[Size, Range(4, 1000)] = 8
     rate: Positive = 0.1
     kept: Momentum = 0.5
-    density: Share | None = 0.01
+    density: Proportion | None = 0.01
     order: Literal["first", "last"] = "first"
     weights: tuple[int, ...] = (1, 2)
 
 
-def test_what_fits_is_taken_and_class_attributes_are_no_settings():
-    given = Sample(delay=0, levels=9, payload=4, kept=0.0, density=None, weights=(3,))
+def test_valid_options_are_accepted_and_class_attributes_ignored():
+    given = SampleStrategy(delay=0, levels=9, payload=4, kept=0.0, density=None, weights=(3,))
     assert str(given) == "sample:levels=9,payload=4B,kept=0.0,density=none,weights=(3,)"
-    assert "name" not in [field.name for field in fields(Sample)]
+    assert "name" not in [field.name for field in fields(SampleStrategy)]
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,13 @@ def test_what_fits_is_taken_and_class_attributes_are_no_settings():
         ({"period": None}, "give an integer"),
     ],
 )
-def test_what_does_not_fit_is_refused_with_what_does(settings, words):
+def test_invalid_option_error_lists_valid_values(settings, words):
     with pytest.raises(StrategyError) as caught:
-        Sample(**settings)
+        SampleStrategy(**settings)
     assert words in str(caught.value)
 
 
-class Part(Stateful):
+class StatefulComponent(Stateful):
     saved = ("_step", "flats", "_model", "_draws", "late")
 
     def __init__(self, step):
@@ -61,8 +61,8 @@ class Part(Stateful):
         self._model, self._draws = nn.Linear(1, 1), torch.Generator().manual_seed(step)
 
 
-def test_a_part_goes_on_with_what_another_has_saved():
-    one, other = Part(3), Part(5)
+def test_stateful_round_trip_restores_attributes():
+    one, other = StatefulComponent(3), StatefulComponent(5)
     one.late = torch.ones(1)
     kept = other.flats[0]
     other.load_state_dict(one.state_dict())

@@ -1,19 +1,19 @@
-"""One worker for all attachments: hooks where they are needed, and checkpoints of before."""
+"""Tests of `TaskWorker` hook registration and of loading old checkpoint formats."""
 
 import pytest
 
 from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
-from tests.conformance.tasks import Curve
+from tests.conformance.tasks import CurveFitTask
 
 
 @pytest.mark.parametrize(
     ("text", "hears"), [("synchronous", True), ("synchronous:overlap=false", False), ("local_sgd", False)]
 )
-def test_parameters_have_hooks_only_where_the_method_hears_of_gradients(text, hears):
+def test_grad_hooks_are_registered_only_if_needed(text, hears):
     def main(ctx):
-        worker = parse(text).bind(ctx, Curve())
+        worker = parse(text).bind(ctx, CurveFitTask())
         hooks = [bool(parameter._post_accumulate_grad_hooks) for parameter in worker.model.parameters()]
         worker.close()
         return hooks

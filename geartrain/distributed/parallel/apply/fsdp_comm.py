@@ -1,10 +1,7 @@
-"""The collectives of sharded training: each begins at once, runs beside computing, and is waited for when needed.
+"""Asynchronous all-gather and reduce-scatter for FSDP.
 
-    gather     parameters of a unit from the workers that share them
-    reduce     its gradients: summed over those workers, each gets its part; then over the copies of that part
-
-On the backend of a CPU, PyTorch's `fully_shard` waits in every collective, since there are no streams. These are handed
-to it in place of its own, so that training overlaps on every engine as it does on a GPU.
+CPU backends have no streams, so `fully_shard` would block in every collective. These replacements overlap communication
+with compute on every engine, as on a GPU.
 """
 
 from __future__ import annotations
@@ -18,143 +15,147 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
-from geartrain.distributed.collectives.lane import CollectiveLane
+from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.perf.capture.accounting import charge
-from geartrain.perf.compute.hosts import copy_work
+from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.training.core.context import Context
 
 
-def lies_apart(ctx: Context) -> bool:
-    """Whether the device has a memory of its own; a processor computes in that of the host."""
+def has_device_memory(ctx: Context) -> bool:
+    """Return whether the rank's device has memory separate from the host's."""
     return ctx.device.type not in ("cpu", "meta")
 
 
-class ShardCollectives:
-    """What one worker gathers and sums.
+class FSDPCollectives:
+    """Runs one rank's FSDP collectives, overlapped with compute.
 
     Args:
-        ctx: of the worker.
-        mesh: with a dimension "shard", "replica" where parts have copies, and "tensor" where linear maps are shared.
-        wire: the type in which numbers travel; None: their own.
-        offload: parts lie in the memory of the host.
+        ctx: This worker's context.
+        mesh: Mesh with a "shard" dimension, and optionally "replica" and "tensor".
+        comm_dtype: Dtype of the collectives, or None for the tensors' own.
+        offload: Whether shards live in host memory.
     """
 
-    def __init__(self, ctx: Context, mesh: DeviceMesh, wire: torch.dtype | None, *, offload: bool = False) -> None:
-        self._wire, self.offload = wire, offload
-        self._in_order = offload and lies_apart(ctx)
-        self._returned = 0  # bytes that go to the host when the last sum has ended
-        self._shards = mesh.get_group("shard")
+    def __init__(
+        self, ctx: Context, mesh: DeviceMesh, comm_dtype: torch.dtype | None, *, offload: bool = False
+    ) -> None:
+        self._comm_dtype, self.offload = comm_dtype, offload
+        self._stream_ordered = offload and has_device_memory(ctx)
+        self._offload_bytes = 0  # copied to the host after the last reduce-scatter
+        self._shard_group = mesh.get_group("shard")
         names: Sequence[str] = mesh.mesh_dim_names or ()
-        self._copies = mesh.get_group("replica") if "replica" in names else None
-        self._lane: CollectiveLane | None = None
-        if self._copies is not None and not self._in_order:
-            self._lane = CollectiveLane(ctx, self._copies, _all_reduce, "replicas")
-        self._neighbours = mesh.get_group("tensor") if "tensor" in names else None
-        self._last: dist.Work | None = None
-        self._kept: list[tuple[Tensor, ...]] = []  # until all has ended
+        self._replica_group = mesh.get_group("replica") if "replica" in names else None
+        self._background: BackgroundCollectives | None = None
+        if self._replica_group is not None and not self._stream_ordered:
+            self._background = BackgroundCollectives(ctx, self._replica_group, _all_reduce, "replicas")
+        self._tp_group = mesh.get_group("tensor") if "tensor" in names else None
+        self._last_reduce: dist.Work | None = None
+        self._pending_outputs: list[tuple[Tensor, ...]] = []  # kept alive until `wait`
 
     @property
     def size(self) -> int:
-        """How many workers share the parameters."""
-        return self._shards.size()
+        """Number of ranks in the shard group."""
+        return self._shard_group.size()
 
     @property
     def place(self) -> int:
-        """Which of them this one is."""
-        return self._shards.rank()
+        """This worker's rank in the shard group."""
+        return self._shard_group.rank()
 
-    def gather(self, whole: Tensor, mine: Tensor, *, exact: bool = False) -> dist.Work:
-        """Begin to collect everybody's part of a flat tensor, with `exact` in its own type; wait before it is used."""
-        if exact or self._wire is None or self._wire == whole.dtype:
-            return _begun(all_gather_single(whole, mine, group=self._shards, async_op=True))
-        given = mine.to(self._wire)
-        got = whole.new_empty(whole.shape, dtype=self._wire)
-        work = _begun(all_gather_single(got, given, group=self._shards, async_op=True))
-        return _Then(work, lambda: whole.copy_(got), (given, got))
+    def gather(self, full: Tensor, shard: Tensor, *, exact: bool = False) -> dist.Work:
+        """Start all-gathering `shard` into the flat tensor `full`. `exact` skips the `comm_dtype` cast."""
+        if exact or self._comm_dtype is None or self._comm_dtype == full.dtype:
+            return _require_work(all_gather_single(full, shard, group=self._shard_group, async_op=True))
+        send_buffer = shard.to(self._comm_dtype)
+        recv_buffer = full.new_empty(full.shape, dtype=self._comm_dtype)
+        work = _require_work(all_gather_single(recv_buffer, send_buffer, group=self._shard_group, async_op=True))
+        return _WorkWithCallback(work, lambda: full.copy_(recv_buffer), (send_buffer, recv_buffer))
 
-    def reduce(self, mine: Tensor, whole: Tensor) -> None:
-        """Begin to sum a flat tensor over all workers; `mine` gets this worker's part, to be used after `wait`.
+    def reduce(self, shard: Tensor, full: Tensor) -> None:
+        """Start reduce-scattering `full` into `shard` and all-reducing it over replicas.
 
-        One at a time is under way, as on a GPU: memory would fill up otherwise.
+        The result is valid after `wait`. As on a GPU, only one reduce-scatter is in flight, to bound memory.
         """
-        self._end_last()
-        given, got = whole, mine
-        if self._wire is not None and self._wire != whole.dtype:
-            given, got = whole.to(self._wire), mine.new_empty(mine.shape, dtype=self._wire)
-        self._last = work = _begun(reduce_scatter_single(got, given, group=self._shards, async_op=True))
-        self._returned = mine.nbytes if self.offload else 0
-        if self._in_order:
-            self._finish_in_order(mine, got)
+        self._wait_last_reduce()
+        send_buffer, recv_buffer = full, shard
+        if self._comm_dtype is not None and self._comm_dtype != full.dtype:
+            send_buffer, recv_buffer = full.to(self._comm_dtype), shard.new_empty(shard.shape, dtype=self._comm_dtype)
+        self._last_reduce = work = _require_work(
+            reduce_scatter_single(recv_buffer, send_buffer, group=self._shard_group, async_op=True)
+        )
+        self._offload_bytes = shard.nbytes if self.offload else 0
+        if self._stream_ordered:
+            self._finish_in_order(shard, recv_buffer)
             return
-        self._kept.append((mine, got))
-        if self._lane is not None:
-            self._lane.start(got, function=lambda part, group: _after(work, part, group))
+        self._pending_outputs.append((shard, recv_buffer))
+        if self._background is not None:
+            self._background.start(recv_buffer, function=lambda tensor, group: _all_reduce_after(work, tensor, group))
 
-    def _finish_in_order(self, mine: Tensor, got: Tensor) -> None:
-        """What comes next in the device's stream copies the sum to the host, so it has to be there; no host waits."""
-        self._end_last()
-        if self._copies is not None:
-            dist.all_reduce(got, group=self._copies)
-        if got is not mine:
-            mine.copy_(got)
+    def _finish_in_order(self, shard: Tensor, recv_buffer: Tensor) -> None:
+        """Complete the reduction in stream order, ahead of the copy to the host. The host does not block."""
+        self._wait_last_reduce()
+        if self._replica_group is not None:
+            dist.all_reduce(recv_buffer, group=self._replica_group)
+        if recv_buffer is not shard:
+            shard.copy_(recv_buffer)
 
-    def _end_last(self) -> None:
-        """Wait for the sum that is under way."""
-        if self._last is None:
+    def _wait_last_reduce(self) -> None:
+        """Wait for the in-flight reduce-scatter, if any."""
+        if self._last_reduce is None:
             return
-        self._last.wait()
-        self._last = None
-        if self._returned:
-            charge(copy_work(self._returned))
+        self._last_reduce.wait()
+        self._last_reduce = None
+        if self._offload_bytes:
+            charge(host_copy_cost(self._offload_bytes))
 
     def agree(self, flag: Tensor) -> None:
-        """Sum one number over the workers that share parameters."""
-        dist.all_reduce(flag, group=self._shards)
+        """All-reduce a scalar flag over the shard group."""
+        dist.all_reduce(flag, group=self._shard_group)
 
     def sum_maps(self, activations: Tensor) -> None:
-        """Sum activations over the neighbours that share linear maps."""
-        dist.all_reduce(activations, group=self._neighbours)
+        """All-reduce activations over the TP group."""
+        dist.all_reduce(activations, group=self._tp_group)
 
     def wait(self) -> None:
-        """Until all sums are there."""
-        self._end_last()
-        if self._lane is not None:
-            self._lane.wait()
-        for mine, got in self._kept:
-            if got is not mine:
-                mine.copy_(got)
-        self._kept.clear()
+        """Block until all gradient reductions have completed."""
+        self._wait_last_reduce()
+        if self._background is not None:
+            self._background.wait()
+        for shard, recv_buffer in self._pending_outputs:
+            if recv_buffer is not shard:
+                shard.copy_(recv_buffer)
+        self._pending_outputs.clear()
 
     def close(self) -> None:
-        """End what runs beside."""
-        if self._lane is not None:
-            self._lane.close()
+        """Stop the background task."""
+        if self._background is not None:
+            self._background.close()
 
 
-class _Then(dist.Work):
-    """A work with something to do when it has ended; holds on to its tensors until then."""
+class _WorkWithCallback(dist.Work):
+    """Work handle that keeps its tensors alive and runs a callback after completion."""
 
-    def __init__(self, work: dist.Work, then: Callable[[], object], tensors: tuple[Tensor, ...]) -> None:
+    def __init__(self, work: dist.Work, callback: Callable[[], object], tensors: tuple[Tensor, ...]) -> None:
         super().__init__()
-        self._work, self._then, self._tensors = work, then, tensors
+        self._work, self._callback, self._tensors = work, callback, tensors
 
     def wait(self, timeout: Any = None) -> bool:
         self._work.wait()
         with torch.no_grad():
-            self._then()
+            self._callback()
         self._tensors = ()
         return True
 
 
-def _begun(work: dist.Work | None) -> dist.Work:
+def _require_work(work: dist.Work | None) -> dist.Work:
     assert work is not None, "this worker is in the group"
     return work
 
 
-def _all_reduce(part: Tensor, group: dist.ProcessGroup) -> None:
-    dist.all_reduce(part, group=group)
+def _all_reduce(tensor: Tensor, group: dist.ProcessGroup) -> None:
+    dist.all_reduce(tensor, group=group)
 
 
-def _after(work: dist.Work, part: Tensor, group: dist.ProcessGroup) -> None:
+def _all_reduce_after(work: dist.Work, tensor: Tensor, group: dist.ProcessGroup) -> None:
     work.wait()
-    dist.all_reduce(part, group=group)
+    dist.all_reduce(tensor, group=group)

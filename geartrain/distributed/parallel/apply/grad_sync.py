@@ -1,4 +1,4 @@
-"""Copies of a model that several workers share: who has which part, and the sum of gradients over copies."""
+"""Device meshes, and gradient all-reduce over DP replicas and tied parameters."""
 
 from __future__ import annotations
 
@@ -9,66 +9,65 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
-from geartrain.distributed.parallel.schedule_actions import Staging
+from geartrain.distributed.parallel.schedule_actions import PipelineLayout
 from geartrain.training.core.context import Context
 
 
-def tensor_mesh(ctx: Context, size: int) -> DeviceMesh:
-    """The workers, those that share a copy of the model next to each other."""
+def make_tp_mesh(ctx: Context, size: int) -> DeviceMesh:
+    """Return the `(replica, tensor)` mesh with `size` consecutive ranks per TP group."""
     return ctx.mesh(("replica", ctx.num_workers // size), ("tensor", size))
 
 
-def staged_mesh(ctx: Context, staging: Staging) -> DeviceMesh:
-    """The workers by stage; those of one stage next to each other, and nearest those that share its linear maps.
-
-    Copies of a stage are called "shard" where they share its states.
-    """
-    copies = ctx.num_workers // (staging.stages * staging.tensor)
-    name = "shard" if staging.shard else "replica"
-    return ctx.mesh(("stage", staging.stages), (name, copies), ("tensor", staging.tensor))
+def make_pipeline_mesh(ctx: Context, layout: PipelineLayout) -> DeviceMesh:
+    """Return the `(stage, replica, tensor)` mesh. With FSDP, the middle dimension is named "shard"."""
+    dp = ctx.num_workers // (layout.pp * layout.tp)
+    name = "shard" if layout.fsdp else "replica"
+    return ctx.mesh(("stage", layout.pp), (name, dp), ("tensor", layout.tp))
 
 
-class GradientCopies:
-    """Sums gradients over the copies of a model, all at a time, after backward; there may be none."""
+class ReplicaGradSync:
+    """Sums all gradients over DP replicas, if there are any, in one all-reduce after backward."""
 
     def __init__(self, mesh: DeviceMesh) -> None:
-        several = "replica" in (mesh.mesh_dim_names or ()) and mesh["replica"].size() > 1
-        self._group = mesh.get_group("replica") if several else None
+        has_replicas = "replica" in (mesh.mesh_dim_names or ()) and mesh["replica"].size() > 1
+        self._group = mesh.get_group("replica") if has_replicas else None
 
-    def sum(self, gradients: Sequence[Tensor], flag: Tensor) -> None:
-        """In place; `flag` is summed, too."""
+    def all_reduce(self, gradients: Sequence[Tensor], flag: Tensor) -> None:
+        """Sum `gradients` and `flag` in place over the DP replicas."""
         if self._group is not None:
-            sum_flat([*gradients, flag], self._group)
+            all_reduce_flattened([*gradients, flag], self._group)
 
 
-class TiedGradients:
-    """Sums gradients of parameters of which several stages have a copy, as where scores are the embedding.
+class TiedGradSync:
+    """Sums the gradients of parameters tied across stages, such as an embedding and an LM head.
 
     Args:
-        homes: the stages -> names of such parameters.
+        names_by_stages: Names of tied parameters, keyed by the stages that hold them.
     """
 
-    def __init__(self, ctx: Context, staging: Staging, homes: Mapping[tuple[int, ...], Sequence[str]]) -> None:
-        width = ctx.num_workers // staging.stages
+    def __init__(
+        self, ctx: Context, layout: PipelineLayout, names_by_stages: Mapping[tuple[int, ...], Sequence[str]]
+    ) -> None:
+        ranks_per_stage = ctx.num_workers // layout.pp
         self._groups = list[tuple[dist.ProcessGroup, Sequence[str]]]()
-        for stages, names in homes.items():
-            for place in range(width):
-                group = ctx.group([stage * width + place for stage in stages])
+        for stages, names in names_by_stages.items():
+            for offset in range(ranks_per_stage):
+                group = ctx.group([stage * ranks_per_stage + offset for stage in stages])
                 if group is not None:
                     self._groups.append((group, names))
 
-    def sum(self, gradients: Callable[[Sequence[str]], Sequence[Tensor]]) -> None:
-        """In place, after the sum over copies: so all stages have the same to the last bit.
+    def all_reduce(self, gradients: Callable[[Sequence[str]], Sequence[Tensor]]) -> None:
+        """Sum tied gradients in place. Call after the DP all-reduce, so that stages agree bitwise.
 
         Args:
-            gradients: of the parameters of these names.
+            gradients: Maps parameter names to their gradients.
         """
         for group, names in self._groups:
-            sum_flat(gradients(names), group)
+            all_reduce_flattened(gradients(names), group)
 
 
 @torch.no_grad()
-def sum_flat(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> None:
+def all_reduce_flattened(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> None:
     """Sum tensors over a group, in place and as one flat tensor."""
     flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
     dist.all_reduce(flat, group=group)

@@ -1,14 +1,10 @@
-"""`StagedWorker`: trains one stage of a task's model by PyTorch's `torch.distributed.pipelining`.
+"""Pipeline-parallel training with `torch.distributed.pipelining`.
 
-    step        micro-batches go through the stages in the order of a schedule of PyTorch
-    afterwards  gradients are summed over copies of the pipeline; the last stage tells the loss
-    update      the task's optimizer, on this stage's parameters
+A step runs a PyTorch schedule, all-reduces gradients over DP replicas, broadcasts the loss from the last stage, and
+updates this stage's parameters. With FSDP, replicas all-gather the stage before the step and reduce-scatter its
+gradients. Tied parameters have a copy on each stage that uses them.
 
-Copies that share the states of a stage gather its parameters before a step, by PyTorch's `fully_shard`, and each gets
-its part of the summed gradients. A parameter that several stages use, as scores that are the embedding, has a copy on
-each.
-
-A worker keeps its stage alone. For an evaluation and at the end all stages are brought together.
+A worker holds only its own stage. The full model is gathered for evaluation and at the end.
 """
 
 from __future__ import annotations
@@ -30,27 +26,27 @@ from torch.distributed.pipelining import (
 )
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply.dtensor_state import PartOptimizer, whole_state
-from geartrain.distributed.parallel.apply.fsdp import shard_whole
-from geartrain.distributed.parallel.apply.fsdp_comm import ShardCollectives
-from geartrain.distributed.parallel.apply.grad_sync import GradientCopies, TiedGradients, staged_mesh
-from geartrain.distributed.parallel.apply.stage_check import try_pieces
-from geartrain.distributed.parallel.apply.stage_module import Stretch
-from geartrain.distributed.parallel.apply.tensor import split_maps
-from geartrain.distributed.parallel.schedule_actions import Schedule, Staging
-from geartrain.models.tracing.sequential import part_module
-from geartrain.models.tracing.tracer import on_meta, stage_parts, task_splits
+from geartrain.distributed.parallel.apply.dtensor_state import LocalShardOptimizer, full_state_dict
+from geartrain.distributed.parallel.apply.fsdp import shard_as_one_unit
+from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives
+from geartrain.distributed.parallel.apply.grad_sync import ReplicaGradSync, TiedGradSync, make_pipeline_mesh
+from geartrain.distributed.parallel.apply.stage_check import verify_stage_split
+from geartrain.distributed.parallel.apply.stage_module import StageModule
+from geartrain.distributed.parallel.apply.tensor import apply_tp
+from geartrain.distributed.parallel.schedule_actions import PipelineLayout, PipelineScheduleName
+from geartrain.models.tracing.sequential import as_sequential
+from geartrain.models.tracing.tracer import copy_to_meta, pipeline_blocks, task_tp_pairs
 from geartrain.perf.capture.accounting import uncharged
-from geartrain.perf.workload.spec import Part
-from geartrain.perf.workload.split import inside, usable
-from geartrain.perf.workload.stages import grouped, linked, tied_between
-from geartrain.training.core.backward import on_device
-from geartrain.training.core.buckets import trainable
+from geartrain.perf.workload.spec import Block
+from geartrain.perf.workload.stages import group_blocks, merge_multi_output_blocks, tied_parameters_by_stages
+from geartrain.perf.workload.tp_sharding import divisible_tp_pairs, tp_pairs_within_blocks
+from geartrain.training.core.backward import batch_to_device
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.initial_sync import check_equal
+from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker
 
-_SCHEDULES: Mapping[Schedule, Callable[..., Any]] = {
+_SCHEDULES: Mapping[PipelineScheduleName, Callable[..., Any]] = {
     "gpipe": ScheduleGPipe,
     "1f1b": Schedule1F1B,
     "interleaved": ScheduleInterleaved1F1B,
@@ -58,141 +54,153 @@ _SCHEDULES: Mapping[Schedule, Callable[..., Any]] = {
 }
 
 
-class StagedWorker(Worker):
-    """One worker; arguments `ctx` and `task` as in `Strategy.bind`."""
+class PipelineStageWorker(Worker):
+    """Worker that trains one pipeline stage, optionally with tensor parallelism and FSDP."""
 
-    def __init__(self, ctx: Context, task: Task, staging: Staging) -> None:
-        self._ctx, self._task, self._staging = ctx, task, staging
-        mesh = staged_mesh(ctx, staging)
-        self._group, self._at = mesh.get_group("stage"), mesh.get_local_rank("stage")
+    def __init__(self, ctx: Context, task: Task, layout: PipelineLayout) -> None:
+        self._ctx, self._task, self._layout = ctx, task, layout
+        mesh = make_pipeline_mesh(ctx, layout)
+        self._group, self._stage_index = mesh.get_group("stage"), mesh.get_local_rank("stage")
         model = task.model(ctx.seed).to(ctx.device)
-        check_equal(model, ctx)
+        check_same_weights(model, ctx)
         with uncharged():
-            shapes = on_meta(model)
-            parts, plain = stage_parts(task, model)
-            parts = linked(parts)
-            self._all = grouped(parts, staging.sizes)
+            meta_model = copy_to_meta(model)
+            blocks, is_sequential = pipeline_blocks(task, model)
+            blocks = merge_multi_output_blocks(blocks)
+            self._chunk_specs = group_blocks(blocks, layout.blocks_per_chunk)
 
-            def piece_of(part: Part) -> nn.Module:
-                return part_module(model, part.modules) if plain else Stretch(model, shapes, part.modules)
+            def make_chunk(block: Block) -> nn.Module:
+                return (
+                    as_sequential(model, block.modules)
+                    if is_sequential
+                    else StageModule(model, meta_model, block.modules)
+                )
 
-            if ctx.rank == 0 and len(self._all) > 1:
-                try_pieces(task, model, [piece_of(part) for part in self._all], self._all)
-            if staging.tensor > 1:
-                splits = usable(inside(task_splits(task, model), parts), staging.tensor)
-                split_maps(model, splits, mesh["tensor"])
-        mine = range(self._at, len(staging.sizes), staging.stages)
-        self._pieces = {piece: piece_of(self._all[piece]) for piece in mine}
-        self.model: nn.Module = nn.ModuleList(self._pieces.values())
+            if ctx.rank == 0 and len(self._chunk_specs) > 1:
+                verify_stage_split(task, model, [make_chunk(block) for block in self._chunk_specs], self._chunk_specs)
+            if layout.tp > 1:
+                pairs = divisible_tp_pairs(tp_pairs_within_blocks(task_tp_pairs(task, model), blocks), layout.tp)
+                apply_tp(model, pairs, mesh["tensor"])
+        local_chunks = range(self._stage_index, len(layout.blocks_per_chunk), layout.pp)
+        self._chunks = {chunk: make_chunk(self._chunk_specs[chunk]) for chunk in local_chunks}
+        self.model: nn.Module = nn.ModuleList(self._chunks.values())
         self._stage_model = self.model
-        places = {id(parameter): place for place, parameter in enumerate(trainable(self.model))}
-        listed = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-        self._places = {name: places[id(parameter)] for name, parameter in listed.items() if id(parameter) in places}
-        self._shards = ShardCollectives(ctx, mesh, None) if staging.shard else None
-        if self._shards:
-            if sum(len(trainable(module)) for module in self._pieces.values()) > len(places):
+        index_by_id = {id(parameter): index for index, parameter in enumerate(trainable_parameters(self.model))}
+        named_params = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+        self._param_indices = {
+            name: index_by_id[id(parameter)] for name, parameter in named_params.items() if id(parameter) in index_by_id
+        }
+        self._fsdp = FSDPCollectives(ctx, mesh, None) if layout.fsdp else None
+        if self._fsdp:
+            if sum(len(trainable_parameters(module)) for module in self._chunks.values()) > len(index_by_id):
                 raise StrategyError(
                     f"pipeline: fsdp=true with a parameter of {task.name} that two pieces on one worker share; "
                     "use fsdp=false, or virtual_stages=1"
                 )
-            for module in self._pieces.values():
-                shard_whole(module, mesh["shard"], self._shards)
-        self._optimizer = PartOptimizer(task, self.model)
-        self._copies = GradientCopies(mesh)
-        self._tied = TiedGradients(ctx, staging, tied_between(parts, staging.sizes, staging.stages, listed))
-        self._told = torch.zeros(2, device=ctx.device)  # whether the loss is not finite, and the loss
+            for module in self._chunks.values():
+                shard_as_one_unit(module, mesh["shard"], self._fsdp)
+        self._optimizer = LocalShardOptimizer(task, self.model)
+        self._replica_sync = ReplicaGradSync(mesh)
+        self._tied = TiedGradSync(
+            ctx, layout, tied_parameters_by_stages(blocks, layout.blocks_per_chunk, layout.pp, named_params)
+        )
+        self._flag_and_loss = torch.zeros(2, device=ctx.device)  # whether the loss is not finite, and the loss
         self._schedule: tuple[tuple[int, ...], Any] | None = None
 
     @property
     def nonfinite_flag(self) -> Tensor:
-        return self._told
+        return self._flag_and_loss
 
     def step(self, batches: Batches) -> StepResult:
-        batch = on_device(batches.take(), self._ctx.device)
+        batch = batch_to_device(batches.take(), self._ctx.device)
         self.model = self._stage_model
-        self._optimizer.clear()
+        self._optimizer.zero_grad()
         losses: list[Tensor] = []
-        first, last = 0 in self._pieces, len(self._all) - 1 in self._pieces
+        first, last = 0 in self._chunks, len(self._chunk_specs) - 1 in self._chunks
         schedule = self._schedule_for(batch)
-        given = {"target": batch.targets, "losses": losses} if last else {}
-        for module in self._pieces.values():
+        loss_kwargs = {"target": batch.targets, "losses": losses} if last else {}
+        for module in self._chunks.values():
             if isinstance(module, FSDPModule):
                 module.unshard(async_op=True)  # while the first micro-batch is on its way
-        more = {"inputs": batch.inputs} if any(isinstance(piece, Stretch) for piece in self._pieces.values()) else {}
-        schedule.step(*([batch.inputs] if first else []), **given, **more, return_outputs=False)
+        input_kwargs = (
+            {"inputs": batch.inputs} if any(isinstance(chunk, StageModule) for chunk in self._chunks.values()) else {}
+        )
+        schedule.step(*([batch.inputs] if first else []), **loss_kwargs, **input_kwargs, return_outputs=False)
         if losses:
             loss = torch.stack([loss.detach() for loss in losses]).sum() / batch.weight
-            self._told.copy_(torch.stack([loss - loss, loss]))
-        flag = self._told[:1].clone()
-        if self._shards:
-            self._shards.wait()
-            self._shards.agree(flag)
-        self._optimizer.sum_gradients(self._copies, flag)
-        self._tied.sum(lambda names: self._optimizer.gradients([self._places[name] for name in names]))
-        self._told[:1] = flag
-        dist.broadcast(self._told, group=self._group, group_src=self._staging.stages - 1)
+            self._flag_and_loss.copy_(torch.stack([loss - loss, loss]))
+        flag = self._flag_and_loss[:1].clone()
+        if self._fsdp:
+            self._fsdp.wait()
+            self._fsdp.agree(flag)
+        self._optimizer.all_reduce_gradients(self._replica_sync, flag)
+        self._tied.all_reduce(lambda names: self._optimizer.gradients([self._param_indices[name] for name in names]))
+        self._flag_and_loss[:1] = flag
+        dist.broadcast(self._flag_and_loss, group=self._group, group_src=self._layout.pp - 1)
         self._optimizer.step()
-        return StepResult(None if self._ctx.meta else self._told[1].item(), batch.num_samples)
+        return StepResult(None if self._ctx.meta else self._flag_and_loss[1].item(), batch.num_samples)
 
     def _schedule_for(self, batch: Batch) -> Any:
-        """The schedule of PyTorch for batches of this shape."""
+        """Return the PyTorch schedule, rebuilding it if the batch shape has changed."""
         shape = tuple(batch.inputs.shape)
         if self._schedule is None or self._schedule[0] != shape:
-            self._schedule = shape, self._made(batch)
+            self._schedule = shape, self._build_schedule(batch)
         return self._schedule[1]
 
-    def _made(self, batch: Batch) -> Any:
-        count, staging = self._staging.micro_batches, self._staging
+    def _build_schedule(self, batch: Batch) -> Any:
+        count, layout = self._layout.num_microbatches, self._layout
         if batch.num_samples % count:
             raise StrategyError(
                 f"pipeline: {batch.num_samples} sample(s) of a pipeline make no {count} equal micro-batches; "
                 "give another batch, or num_microbatches that divide it"
             )
         samples = batch.num_samples // count
-        for module in self._pieces.values():
-            if isinstance(module, Stretch):
+        for module in self._chunks.values():
+            if isinstance(module, StageModule):
                 module.prepare(batch.inputs[:samples])
-        between = [self._empty(part, samples) for part in self._all]
+        example_outputs = [self._empty_output(block, samples) for block in self._chunk_specs]
         stages = [
             PipelineStage(
                 module,
-                piece,
-                len(staging.sizes),
+                chunk,
+                len(layout.blocks_per_chunk),
                 self._ctx.device,
-                input_args=(between[piece - 1] if piece else batch.inputs[:samples],),
-                output_args=(between[piece],),
+                input_args=(example_outputs[chunk - 1] if chunk else batch.inputs[:samples],),
+                output_args=(example_outputs[chunk],),
                 group=self._group,
             )
-            for piece, module in self._pieces.items()
+            for chunk, module in self._chunks.items()
         ]
-        several = staging.schedule in ("interleaved", "zero_bubble")
+        is_multi_stage = layout.schedule in ("interleaved", "zero_bubble")
         loss = partial(self._loss, batch.weight / count)
-        return _SCHEDULES[staging.schedule](stages if several else stages[0], count, loss_fn=loss, scale_grads=False)
+        return _SCHEDULES[layout.schedule](
+            stages if is_multi_stage else stages[0], count, loss_fn=loss, scale_grads=False
+        )
 
-    def _empty(self, part: Part, samples: int) -> Tensor:
-        """What a piece hands on, of which the next one hands back the gradient."""
-        kind = getattr(torch, part.dtype)
-        return torch.empty((samples, *part.shape), dtype=kind, device=self._ctx.device, requires_grad=True)
+    def _empty_output(self, block: Block, samples: int) -> Tensor:
+        """Return an uninitialized tensor shaped like a chunk's output activations."""
+        dtype = getattr(torch, block.dtype)
+        return torch.empty((samples, *block.shape), dtype=dtype, device=self._ctx.device, requires_grad=True)
 
     def _loss(self, weight: float, output: Tensor, targets: Tensor) -> Tensor:
-        """Of a micro-batch, with its share of the global batch."""
+        """Return a micro-batch's loss, weighted by its fraction of the global batch."""
         return self._task.loss(nn.Identity(), Batch(output, targets, weight)) * weight
 
-    def assemble(self) -> None:
-        self.model = self._whole()
+    def gather_full_model(self) -> None:
+        self.model = self._gather_stages()
 
     @torch.no_grad()
-    def _whole(self) -> nn.Module:
-        """The model with what each stage has trained."""
+    def _gather_stages(self) -> nn.Module:
+        """Return a full model with the weights broadcast from every stage."""
         with uncharged():
-            whole = self._task.model(self._ctx.seed).to(self._ctx.device)
-            for piece, part in enumerate(self._all):
-                module = part_module(whole, part.modules)
-                if piece in self._pieces:
-                    module.load_state_dict(whole_state(self._pieces[piece]))
+            full_model = self._task.model(self._ctx.seed).to(self._ctx.device)
+            for chunk, block in enumerate(self._chunk_specs):
+                module = as_sequential(full_model, block.modules)
+                if chunk in self._chunks:
+                    module.load_state_dict(full_state_dict(self._chunks[chunk]))
                 for tensor in (*module.parameters(), *module.buffers()):
-                    dist.broadcast(tensor.detach(), group=self._group, group_src=piece % self._staging.stages)
-        return whole
+                    dist.broadcast(tensor.detach(), group=self._group, group_src=chunk % self._layout.pp)
+        return full_model
 
     def state_dict(self) -> dict[str, Any]:
         return self._optimizer.state_dict()
@@ -201,6 +209,6 @@ class StagedWorker(Worker):
         self._optimizer.load_state_dict(state)
 
     def close(self) -> None:
-        self._optimizer.clear()
-        if self._shards:
-            self._shards.close()
+        self._optimizer.zero_grad()
+        if self._fsdp:
+            self._fsdp.close()

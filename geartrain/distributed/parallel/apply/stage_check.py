@@ -1,7 +1,7 @@
-"""A trial of a model's pieces before it is trained in a pipeline: on two samples they must do what the whole does.
+"""Checks on two samples that a model split into stages matches the unsplit model.
 
-Models may do anything between their blocks: draw random numbers, write in place, recompute. What stages could not
-repeat is found here and refused. Otherwise the model would learn something else without a word.
+Code between blocks may draw random numbers, write in place or recompute. Splits that cannot reproduce it are rejected,
+since they would silently change training.
 """
 
 from __future__ import annotations
@@ -12,98 +12,104 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply.stage_module import Stretch
-from geartrain.perf.workload.spec import Part
-from geartrain.training.core.backward import on_device
+from geartrain.distributed.parallel.apply.stage_module import StageModule
+from geartrain.perf.workload.spec import Block
+from geartrain.training.core.backward import batch_to_device
 from geartrain.training.core.worker import Batch, Task
 
 _TOLERANCE = {torch.float64: 1e-8, torch.float32: 1e-3}
-"""Largest difference of a gradient, as a share of its length; other types have few digits."""
+"""Largest gradient error relative to its norm. Lower-precision dtypes use 0.05."""
 
 
-def try_pieces(task: Task, model: nn.Module, pieces: Sequence[nn.Module], parts: Sequence[Part]) -> None:
-    """StrategyError unless the pieces of a model, one after another, give the loss and the gradients of the whole.
+def verify_stage_split(task: Task, model: nn.Module, chunks: Sequence[nn.Module], specs: Sequence[Block]) -> None:
+    """Raise `StrategyError` unless the chunks reproduce the full model's loss and gradients.
 
     Args:
-        model: of the task; it is left as it was.
-        pieces: all of them, with its own modules.
-        parts: what each is and hands on.
+        model: The task's model. It is left unchanged.
+        chunks: All model chunks, sharing their modules with `model`.
+        specs: Module names and output description of each chunk.
     """
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     device = parameters[0].device
-    drawing = [device] if device.type == "cuda" else []  # beside the CPU
-    batch = on_device(task.batches(rank=0, num_workers=1, batch=2, seed=0).take(), device)
-    before = {name: buffer.clone() for name, buffer in model.named_buffers()}
+    rng_devices = [device] if device.type == "cuda" else []  # in addition to the CPU
+    batch = batch_to_device(task.batches(rank=0, num_workers=1, batch=2, seed=0).take(), device)
+    saved_buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
     try:
-        with torch.random.fork_rng(drawing):
+        with torch.random.fork_rng(rng_devices):
             loss = task.loss(model, batch)
             loss.backward()
         expected = [parameter.grad for parameter in parameters]
-        lost = [name for name, buffer in model.named_buffers() if not buffer.equal(before[name])]
-        _restore(model, before)
-        if outside := [one for one in lost if not any(part.holds(one) for part in parts)]:
+        changed_buffers = [name for name, buffer in model.named_buffers() if not buffer.equal(saved_buffers[name])]
+        _restore_buffers(model, saved_buffers)
+        if outside := [
+            buffer_name for buffer_name in changed_buffers if not any(spec.contains(buffer_name) for spec in specs)
+        ]:
             raise StrategyError(
                 f"pipeline: {outside[0]} of {task.name} changes in training and belongs to none of its blocks, so each "
                 "stage would have its own.\n  make it a buffer of a block, or use fsdp"
             )
         try:
-            with torch.random.fork_rng(drawing):
-                staged = _run(task, pieces, parts, batch)
+            with torch.random.fork_rng(rng_devices):
+                staged_loss = _run_chunks(task, chunks, specs, batch)
         except Exception as error:
-            raise _refused(task, f"a stage fails with {type(error).__name__}: {error}") from error
-        if not _alike(staged, loss.detach()):
-            raise _refused(task, f"its stages have a loss of {staged.item():.6g}, the whole model {loss.item():.6g}")
+            raise _split_error(task, f"a stage fails with {type(error).__name__}: {error}") from error
+        if not _is_close(staged_loss, loss.detach()):
+            raise _split_error(
+                task, f"its stages have a loss of {staged_loss.item():.6g}, the whole model {loss.item():.6g}"
+            )
         for parameter, gradient in zip(parameters, expected, strict=True):
-            if not _alike(parameter.grad, gradient):
-                raise _refused(task, "its stages have other gradients than the whole model")
+            if not _is_close(parameter.grad, gradient):
+                raise _split_error(task, "its stages have other gradients than the whole model")
     finally:
-        _restore(model, before)
+        _restore_buffers(model, saved_buffers)
         for parameter in parameters:
             parameter.grad = None
-        for piece in pieces:
-            if isinstance(piece, Stretch):
-                piece.close()
+        for chunk in chunks:
+            if isinstance(chunk, StageModule):
+                chunk.close()
 
 
-def _run(task: Task, pieces: Sequence[nn.Module], parts: Sequence[Part], batch: Batch) -> Tensor:
-    """Forward and backward as in a pipeline of as many stages; the loss."""
-    taken, given, passed = list[Tensor](), list[Tensor](), batch.inputs
-    for place, piece in enumerate(pieces):
-        if isinstance(piece, Stretch):
-            piece.prepare(batch.inputs)
-        taken.append(passed.detach().requires_grad_() if place else passed)
-        passed = piece(taken[-1], inputs=batch.inputs) if isinstance(piece, Stretch) else piece(taken[-1])
-        given.append(passed)
-        if place < len(parts) - 1 and str(passed.dtype).removeprefix("torch.") != parts[place].dtype:
+def _run_chunks(task: Task, chunks: Sequence[nn.Module], specs: Sequence[Block], batch: Batch) -> Tensor:
+    """Run forward and backward through the chunks as a pipeline would, and return the loss."""
+    chunk_inputs, chunk_outputs, activations = list[Tensor](), list[Tensor](), batch.inputs
+    for index, chunk in enumerate(chunks):
+        if isinstance(chunk, StageModule):
+            chunk.prepare(batch.inputs)
+        chunk_inputs.append(activations.detach().requires_grad_() if index else activations)
+        activations = (
+            chunk(chunk_inputs[-1], inputs=batch.inputs) if isinstance(chunk, StageModule) else chunk(chunk_inputs[-1])
+        )
+        chunk_outputs.append(activations)
+        if index < len(specs) - 1 and str(activations.dtype).removeprefix("torch.") != specs[index].dtype:
             raise TypeError(
-                f"it hands on {passed.dtype}, and a run on meta tensors said {parts[place].dtype}: use no autocast"
+                f"it hands on {activations.dtype}, and a run on meta tensors said {specs[index].dtype}: use no autocast"
             )
-    for parameter in (parameter for piece in pieces for parameter in piece.parameters()):
+    for parameter in (parameter for chunk in chunks for parameter in chunk.parameters()):
         parameter.grad = None
-    loss = task.loss(nn.Identity(), Batch(passed, batch.targets, batch.weight))
+    loss = task.loss(nn.Identity(), Batch(activations, batch.targets, batch.weight))
     loss.backward()
-    for place in range(len(pieces) - 2, -1, -1):
-        gradient = taken[place + 1].grad
-        if gradient is not None and given[place].requires_grad:
-            given[place].backward(gradient)
+    for index in range(len(chunks) - 2, -1, -1):
+        gradient = chunk_inputs[index + 1].grad
+        if gradient is not None and chunk_outputs[index].requires_grad:
+            chunk_outputs[index].backward(gradient)
     return loss.detach()
 
 
 @torch.no_grad()
-def _restore(model: nn.Module, buffers: dict[str, Tensor]) -> None:
+def _restore_buffers(model: nn.Module, buffers: dict[str, Tensor]) -> None:
     for name, buffer in model.named_buffers():
         buffer.copy_(buffers[name])
 
 
-def _alike(found: Tensor | None, expected: Tensor | None) -> bool:
-    if found is None or expected is None:
-        other = expected if found is None else found
+def _is_close(actual: Tensor | None, expected: Tensor | None) -> bool:
+    if actual is None or expected is None:
+        other = expected if actual is None else actual
         return other is None or not other.any()
     allowed = _TOLERANCE.get(expected.dtype, 0.05) * expected.float().norm()
-    return bool((found.float() - expected.float()).norm() <= allowed + 1e-6) or not bool(expected.isfinite().all())
+    return bool((actual.float() - expected.float()).norm() <= allowed + 1e-6) or not bool(expected.isfinite().all())
 
 
-def _refused(task: Task, reason: str) -> StrategyError:
+def _split_error(task: Task, reason: str) -> StrategyError:
     return StrategyError(
         f"pipeline cannot cut {task.name} into stages: {reason}.\n"
         "  Between its blocks, or in its loss, something happens that stages cannot repeat, such as random numbers, "

@@ -19,17 +19,17 @@ from itertools import accumulate, count
 from geartrain.common.cache import Memo, Same
 from geartrain.common.units import format_size, format_time
 from geartrain.distributed import cost_terms
-from geartrain.distributed.parallel.fsdp_units import all_hold_some, padded, units
+from geartrain.distributed.parallel.fsdp_units import all_shards_nonempty, group_into_units, padded_shard_numel
 from geartrain.distributed.parallel.graph.tensor import group_sum, splits_note
-from geartrain.distributed.parallel.layout import Sharding
+from geartrain.distributed.parallel.layout import FSDPLayout
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_groups
-from geartrain.perf.compute.compute import ComputeModel, Work
-from geartrain.perf.compute.hosts import copy_work, host_share, update_work
-from geartrain.perf.memory import highest, total
-from geartrain.perf.step_cost import Cost, Traffic, summed
-from geartrain.perf.workload.spec import UNUSED, Parameter, Part, Workload
-from geartrain.perf.workload.split import split_workload, sums_between
+from geartrain.perf.comm.transfer_times import concurrent_collectives_cost
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.compute.offload import host_copy_cost, host_share, host_update_cost
+from geartrain.perf.memory import peak_bytes_at, total_bytes
+from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
+from geartrain.perf.workload.spec import UNUSED, Block, ParameterSpec, Workload
+from geartrain.perf.workload.tp_sharding import shard_workload, tp_all_reduce_sizes
 
 _SIZES = {"bf16": 2, "fp16": 2}
 
@@ -44,10 +44,10 @@ class Units:
     workload: Workload
 
     @cached_property
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[Block]:
         """Each unit as one part."""
         shapes = {parameter.name: parameter.shape for parameter in self.workload.parameters}
-        return [Part(modules=modules, shape=()) for modules in units(self.workload.parts, shapes)]
+        return [Block(modules=modules, shape=()) for modules in group_into_units(self.workload.blocks, shapes)]
 
     @cached_property
     def homes(self) -> list[int]:
@@ -59,15 +59,15 @@ class Units:
         return found
 
     @cached_property
-    def parameters(self) -> dict[int, list[Parameter]]:
+    def parameters(self) -> dict[int, list[ParameterSpec]]:
         """Of each unit and of the rest."""
-        found: dict[int, list[Parameter]] = {at: [] for at in range(ROOT, len(self.parts))}
+        found: dict[int, list[ParameterSpec]] = {at: [] for at in range(ROOT, len(self.parts))}
         for parameter in self.workload.parameters:
             found[self._home(parameter.name, ROOT)].append(parameter)
         return found
 
     def _home(self, name: str, otherwise: int) -> int:
-        return next((at for at, part in enumerate(self.parts) if part.holds(name)), otherwise)
+        return next((at for at, part in enumerate(self.parts) if part.contains(name)), otherwise)
 
     @cached_property
     def unused(self) -> frozenset[str]:
@@ -95,7 +95,7 @@ class Shards:
     workload: Workload
     place: Placement
     model: ComputeModel
-    sharding: Sharding
+    sharding: FSDPLayout
 
     @cached_property
     def units(self) -> Units:
@@ -109,7 +109,10 @@ class Shards:
     def _part_numels(self) -> dict[int, tuple[int, int]]:
         found = {}
         for at, parameters in self.units.parameters.items():
-            rows = [(padded(one.shape, self.sharding.size), one.name in self.units.unused) for one in parameters]
+            rows = [
+                (padded_shard_numel(one.shape, self.sharding.dp_shard), one.name in self.units.unused)
+                for one in parameters
+            ]
             found[at] = (sum(numel for numel, _ in rows), sum(numel for numel, unused in rows if not unused))
         return found
 
@@ -120,19 +123,19 @@ class Shards:
 
     def wire_size(self, own: int) -> int:
         """Bytes of a number of so many bytes when it travels."""
-        return own if self.sharding.wire is None else self.sharding.wire.itemsize
+        return own if self.sharding.comm_dtype is None else self.sharding.comm_dtype.itemsize
 
     @cached_property
     def rows(self) -> list[range]:
         """The workers that share the same parameters, for each copy of them."""
-        tensor, workers = self.sharding.tensor, self.place.num_workers
-        width = self.sharding.size * tensor
+        tensor, workers = self.sharding.tp, self.place.num_workers
+        width = self.sharding.dp_shard * tensor
         return [range(begin + at, begin + width, tensor) for begin in range(0, workers, width) for at in range(tensor)]
 
     @cached_property
     def columns(self) -> list[range]:
         """The workers that have the same part, for each part; none where there is one copy."""
-        width, workers = self.sharding.size * self.sharding.tensor, self.place.num_workers
+        width, workers = self.sharding.dp_shard * self.sharding.tp, self.place.num_workers
         return [range(first, workers, width) for first in range(width)] if workers > width else []
 
     def collective(self, kind: str, numel: int) -> tuple[float, Sequence[Traffic]]:
@@ -141,16 +144,16 @@ class Shards:
         groups = self.columns if kind == "all_reduce" else self.rows
         if not groups or not numel:
             return 0.0, (Traffic(),) * self.place.num_ranks
-        return native_groups(self.place, kind, [numel * size] * len(groups), groups, size)
+        return concurrent_collectives_cost(self.place, kind, [numel * size] * len(groups), groups, size)
 
-    def on_host(self, work: Work) -> list[float]:
+    def on_host(self, work: OpCost) -> list[float]:
         """Seconds of work that hosts do, for each kind of worker."""
-        return [host_share(self.place, rank).seconds(work) or 0.0 for rank in self.place.unlike]
+        return [host_share(self.place, rank).seconds(work) or 0.0 for rank in self.place.distinct_ranks]
 
     def moving(self, *nbytes: int) -> float:
         """Seconds of the kernels that move so many bytes each."""
-        works = (Work("copy", 0.0, size, self.workload.dtype) for size in nbytes if size)
-        return sum(cost_terms.slowest_time(work, self.place, self.model) for work in works)
+        works = (OpCost("copy", 0.0, size, self.workload.dtype) for size in nbytes if size)
+        return sum(cost_terms.slowest_op_time(work, self.place, self.model) for work in works)
 
 
 @dataclass
@@ -197,8 +200,8 @@ class _Walk:
 
     def copy(self, nbytes: int) -> None:
         """Copy between device and host, where parameters lie there."""
-        if nbytes and self.shards.sharding.offload:
-            seconds = max(self.shards.on_host(copy_work(nbytes)))
+        if nbytes and self.shards.sharding.cpu_offload:
+            seconds = max(self.shards.on_host(host_copy_cost(nbytes)))
             self.on_host += seconds
             self.compute(seconds)
 
@@ -216,7 +219,7 @@ class _Walk:
         """
         if numel:
             shards = self.shards
-            seconds, sent = group_sum(shards.place, shards.workload, shards.sharding.tensor, numel, self.samples)
+            seconds, sent = group_sum(shards.place, shards.workload, shards.sharding.tp, numel, self.samples)
             self.now += seconds
             self.carried += seconds
             self.sent.append(sent)
@@ -225,16 +228,16 @@ class _Walk:
         """Memory holds this, and what the walk knows of."""
         shards = self.shards
         numel = sum(map(shards.part_numel, (*self.whole, *self.ends)))
-        blocks = shards.sharding.size * numel * shards.whole_size
+        blocks = shards.sharding.dp_shard * numel * shards.whole_size
         if shards.place.cluster.collectives.staging_copy:
             under_way = sum(map(shards.part_numel, self.ends))
-            more += shards.sharding.size * under_way * shards.whole_size + self.flat
+            more += shards.sharding.dp_shard * under_way * shards.whole_size + self.flat
         now = {
             "gradients": self.gradients,
             "activations": round(activations),
             "whole blocks": blocks + self.made + self.flat + more,
         }
-        self.fullest = max(self.fullest, now, key=total)
+        self.fullest = max(self.fullest, now, key=total_bytes)
 
     def _begin(self, kind: str, numel: int) -> float:
         seconds, sent = self.shards.collective(kind, numel)
@@ -252,7 +255,7 @@ class _Walk:
         kept, size = shards.workload.element_size, shards.whole_size
         self.compute(shards.moving(numel * (kept + size) if kept != size else 0, 2 * numel * size))
         self.copy(numel * kept)
-        self.ends[at] = self._begin("all_gather", shards.sharding.size * numel)
+        self.ends[at] = self._begin("all_gather", shards.sharding.dp_shard * numel)
 
     def use(self, at: int, ahead: Sequence[int]) -> None:
         """Wait for a unit, then begin with others."""
@@ -260,7 +263,7 @@ class _Walk:
             return
         shards = self.shards
         self.gather(at)
-        whole, size = shards.sharding.size * shards.part_numel(at), shards.whole_size
+        whole, size = shards.sharding.dp_shard * shards.part_numel(at), shards.whole_size
         self.hold(self.activations, more=whole * size)
         self.now = max(self.now, self.ends.pop(at, 0.0))
         self.compute(shards.moving(2 * whole * size, self._cast(whole, size)))
@@ -280,7 +283,7 @@ class _Walk:
         self.whole.discard(at)
         if not numel:
             return
-        flat = shards.sharding.size * numel
+        flat = shards.sharding.dp_shard * numel
         self.flat = flat * size
         self.hold(self.activations)
         self.made = 0
@@ -296,47 +299,50 @@ class _Walk:
             self.copies = max(self.copies, self.last_sum) + seconds
 
 
-def fsdp_cost(workload: Workload, place: Placement, batch: int, model: ComputeModel, sharding: Sharding) -> Cost:
+def fsdp_cost(workload: Workload, place: Placement, batch: int, model: ComputeModel, sharding: FSDPLayout) -> Cost:
     """The closed form of one step; arguments as of `Strategy.cost`."""
-    forward, backward = sums_between(workload, sharding.tensor)
-    splits = splits_note(workload, sharding.tensor) if sharding.tensor > 1 else ""
-    workload = split_workload(workload, sharding.tensor)
+    forward, backward = tp_all_reduce_sizes(workload, sharding.tp)
+    splits = splits_note(workload, sharding.tp) if sharding.tp > 1 else ""
+    workload = shard_workload(workload, sharding.tp)
     shards = Shards(workload, place, model, sharding)
-    groups = place.num_workers // sharding.tensor
+    groups = place.num_workers // sharding.tp
     own = sum(shards.part_numel(at) for at in shards.units.parameters)
-    passes = cost_terms.in_passes(place, batch, sharding.passes, lambda rank, _: (rank // sharding.tensor, groups))
+    passes = cost_terms.split_microbatches(
+        place, batch, sharding.num_microbatches, lambda rank, _: (rank // sharding.tp, groups)
+    )
     walks = list[_Walk]()
     for times, samples in passes:
-        each = [count for count in samples for _ in range(sharding.tensor)]
-        compute = cost_terms.slowest(workload, place, batch, model, buckets=False, dealt=each)
-        walk = _Walk(shards, samples, gradients=own * workload.element_size if sharding.passes > 1 else 0)
+        each = [count for count in samples for _ in range(sharding.tp)]
+        compute = cost_terms.slowest_worker_compute(workload, place, batch, model, buckets=False, batch_sizes=each)
+        walk = _Walk(shards, samples, gradients=own * workload.element_size if sharding.num_microbatches > 1 else 0)
         _forward(walk, compute, forward)
         _backward(walk, compute, backward)
         walk.end_last_sum()
         walks += [walk] * times
-    sent: list[Sequence[Traffic]] = [summed(walk.sent, place.num_ranks) for walk in walks]
+    sent: list[Sequence[Traffic]] = [sum_traffic(walk.sent, place.num_ranks) for walk in walks]
     seconds = sum(max(walk.now, walk.wire, walk.copies) for walk in walks)
-    adding = (sharding.passes - 1) * shards.moving(3 * own * workload.element_size)
-    if not all_hold_some([parameter.shape for parameter in workload.parameters], sharding.size):
-        agreeing, flags = native_groups(place, "all_reduce", [4] * len(shards.rows), shards.rows, 4)
+    adding = (sharding.num_microbatches - 1) * shards.moving(3 * own * workload.element_size)
+    if not all_shards_nonempty([parameter.shape for parameter in workload.parameters], sharding.dp_shard):
+        agreeing, flags = concurrent_collectives_cost(place, "all_reduce", [4] * len(shards.rows), shards.rows, 4)
         sent.append(flags)
         seconds += agreeing
     update = max(
-        cost_terms.update_time(place, rank, own, len(workload.parameters), workload, model) for rank in place.unlike
+        cost_terms.update_time(place, rank, own, len(workload.parameters), workload, model)
+        for rank in place.distinct_ranks
     )
     note = _note(shards, splits)
-    if sharding.offload:
+    if sharding.cpu_offload:
         summed_own = sum(shards.part_numel(at, summed=True) for at in shards.units.parameters)
-        update = max(shards.on_host(update_work(summed_own * workload.element_size, workload.optimizer_state)))
+        update = max(shards.on_host(host_update_cost(summed_own * workload.element_size, workload.optimizer_state)))
     work = sum(walk.work for walk in walks)
-    device, host = _memory(workload, own, max((walk.fullest for walk in walks), key=total), sharding.offload)
+    device, host = _memory(workload, own, max((walk.fullest for walk in walks), key=total_bytes), sharding.cpu_offload)
     if host:
-        note += _on_host(total(host), sum(walk.on_host for walk in walks), update, place)
+        note += _on_host(total_bytes(host), sum(walk.on_host for walk in walks), update, place)
     return Cost(
         compute=work + adding + update,
         exposed_communication=seconds - work,
         hidden_communication=max(0.0, sum(walk.carried for walk in walks) - (seconds - work)),
-        sent=summed(sent, place.num_ranks),
+        sent=sum_traffic(sent, place.num_ranks),
         memory=device,
         host=host,
         notes=(note,),
@@ -344,11 +350,11 @@ def fsdp_cost(workload: Workload, place: Placement, batch: int, model: ComputeMo
 
 
 def _note(shards: Shards, splits: str) -> str:
-    tensor, rows = shards.sharding.tensor, len(shards.rows)
+    tensor, rows = shards.sharding.tp, len(shards.rows)
     copies = f"{rows // tensor} copies of the model" if shards.columns else "one copy of the model"
     gathered = f"{len(shards.units.parts)} unit(s) are gathered in turn"
     maps = f"; {splits}" if splits else ""
-    return f"{copies}, each shared by {shards.sharding.size * tensor} workers; {gathered}{maps}"
+    return f"{copies}, each shared by {shards.sharding.dp_shard * tensor} workers; {gathered}{maps}"
 
 
 def _on_host(size: int, copies: float, update: float, place: Placement) -> str:
@@ -360,11 +366,11 @@ def _on_host(size: int, copies: float, update: float, place: Placement) -> str:
     )
 
 
-def _forward(walk: _Walk, compute: cost_terms.Compute, sums: Mapping[int, int]) -> None:
+def _forward(walk: _Walk, compute: cost_terms.StepCompute, sums: Mapping[int, int]) -> None:
     shards, samples = walk.shards, compute.samples
     ahead, count = shards.sharding.prefetch, len(shards.units.parts)
     walk.use(ROOT, range(min(ahead, count)))
-    rows = zip(shards.units.homes, compute.forwards, shards.workload.layers, shards.units.saved, strict=False)
+    rows = zip(shards.units.homes, compute.forward_by_layer, shards.workload.layers, shards.units.saved, strict=False)
     for place, (at, seconds, layer, saved) in enumerate(rows):
         walk.activations = samples * saved
         if shards.sharding.reshard:
@@ -372,10 +378,10 @@ def _forward(walk: _Walk, compute: cost_terms.Compute, sums: Mapping[int, int]) 
         walk.use(at, range(at + 1, min(at + 1 + ahead, count)))
         walk.compute(seconds)
         walk.sum_activations(sums.get(place, 0))
-        walk.hold(highest(layer.forward_held, samples) or samples * saved)
+        walk.hold(peak_bytes_at(layer.forward_held, samples) or samples * saved)
 
 
-def _backward(walk: _Walk, compute: cost_terms.Compute, sums: Mapping[int, int]) -> None:
+def _backward(walk: _Walk, compute: cost_terms.StepCompute, sums: Mapping[int, int]) -> None:
     shards, samples = walk.shards, compute.samples
     here = len(shards.units.parts) - 1
     _go_back_to(walk, here)
@@ -390,7 +396,7 @@ def _backward(walk: _Walk, compute: cost_terms.Compute, sums: Mapping[int, int])
         walk.activations = samples * kept
         walk.compute(seconds)
         walk.sum_activations(sums.get(place, 0))
-        walk.hold(highest(layer.backward_held, samples) or samples * kept)
+        walk.hold(peak_bytes_at(layer.backward_held, samples) or samples * kept)
         if layer.name != UNUSED:
             walk.made += shards.whole_size * sum(parameter.numel for parameter in layer.parameters)
     for left in (ROOT, *range(here + 1)):
@@ -423,4 +429,4 @@ def _memory(
     if workload.memory is None:
         return {**kept, **fullest}, {}
     end = {"gradients": parts, "activations": 0, "temporaries": update}
-    return {**kept, **buffers, **max(fullest, end, key=total)}, {}
+    return {**kept, **buffers, **max(fullest, end, key=total_bytes)}, {}

@@ -22,19 +22,19 @@ from functools import cached_property
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.graph.megatron_kernels import Share
-from geartrain.distributed.parallel.schedule_actions import Action, needed, rows
+from geartrain.distributed.parallel.schedule_actions import PipelineAction, actions_by_stage, remote_dependencies
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_groups, transfer_time
-from geartrain.perf.compute.compute import ComputeModel, Work
-from geartrain.perf.memory import total
-from geartrain.perf.step_cost import Cost, Traffic, summed
+from geartrain.perf.comm.transfer_times import concurrent_collectives_cost, transfer_time
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.memory import total_bytes
+from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 
 _GATHERS, _SUMS = (2, 4), (2, 2)
 """Of a block, in forward and in backward."""
 
 
 @dataclass(frozen=True, eq=False)
-class Layout:
+class MegatronLayout:
     """Who has what: neighbours share linear maps, then come copies, then stages.
 
     Attributes:
@@ -56,7 +56,7 @@ class Layout:
     @property
     def blocks(self) -> int:
         """Of a stage."""
-        return self.share.model.depth // self.stages
+        return self.share.model.num_layers // self.stages
 
     @property
     def neighbours(self) -> list[range]:
@@ -72,13 +72,13 @@ class Layout:
 
     def numel(self, stage: int) -> int:
         """Parameters of a worker."""
-        words, width = self.share.words, self.share.model.width
+        words, width = self.share.words, self.share.model.hidden_size
         ends = (stage == 0) * words * width + (stage == self.stages - 1) * (words + 1) * width
         return self.blocks * self.share.block_numel + ends
 
-    def seconds(self, works: Iterable[Work]) -> float:
+    def seconds(self, works: Iterable[OpCost]) -> float:
         """Of the slowest worker."""
-        return sum(cost_terms.slowest_time(work, self.place, self.model) for work in works)
+        return sum(cost_terms.slowest_op_time(work, self.place, self.model) for work in works)
 
     @cached_property
     def computing(self) -> list[tuple[float, float]]:
@@ -98,7 +98,7 @@ class Layout:
         """In all groups at a time."""
         if len(groups[0]) == 1:
             return 0.0, (Traffic(),) * self.place.num_ranks
-        return native_groups(self.place, kind, [nbytes] * len(groups), groups, element)
+        return concurrent_collectives_cost(self.place, kind, [nbytes] * len(groups), groups, element)
 
     def exchanges(self, stage: int) -> list[tuple[int, int]]:
         """How many gathers and sums neighbours make for a micro-batch, in forward and in backward."""
@@ -126,40 +126,40 @@ class Layout:
 
     def end(self, *, talking: bool) -> float:
         """When the last stage has computed all; without `talking` if nothing had to be sent."""
-        order = rows("1f1b", self.stages, self.stages, self.micro_batches)
+        order = actions_by_stage("1f1b", self.stages, self.stages, self.micro_batches)
         taken = [list(pair) for pair in self.computing]
         for stage in range(self.stages if talking else 0):
             for way, (gathers, sums) in enumerate(self.exchanges(stage)):
                 taken[stage][way] += gathers * self.exchanged[0][0] + sums * self.exchanged[1][0]
-        done, free, left = dict[Action, float](), [0.0] * self.stages, [iter(row) for row in order]
+        done, free, left = dict[PipelineAction, float](), [0.0] * self.stages, [iter(row) for row in order]
         waiting = [next(row, None) for row in left]
         while any(waiting):
             for stage, action in enumerate(waiting):
-                before = needed(action, self.stages, False) if action else ()
+                before = remote_dependencies(action, self.stages, False) if action else ()
                 if action and all(one in done for one in before):
                     ready = max((done[one] + talking * self.crossing for one in before), default=0.0)
                     free[stage] = done[action] = max(free[stage], ready) + taken[stage][action.kind != "F"]
                     waiting[stage] = next(left[stage], None)
         return max(free)
 
-    def update(self, stage: int) -> list[Work]:
+    def update(self, stage: int) -> list[OpCost]:
         """What moves memory at the end: gradients are scaled and cleared, a part of all is updated."""
         numel = self.numel(stage)
         mine = -(-numel // self.copies)
         scaled = 8.0 * numel if self.copies > 1 else 0.0
         return [
-            Work("merge", 0.0, 4.0 * numel + scaled, "bf16"),
-            Work("squares", 0.0, 4.0 * mine, "bf16"),
-            Work("update", 0.0, 34.0 * mine, "bf16"),  # reads gradient, parameter, moments; writes them, and bf16
+            OpCost("merge", 0.0, 4.0 * numel + scaled, "bf16"),
+            OpCost("squares", 0.0, 4.0 * mine, "bf16"),
+            OpCost("update", 0.0, 34.0 * mine, "bf16"),  # reads gradient, parameter, moments; writes them, and bf16
         ]
 
     def memory(self, stage: int) -> dict[str, int]:
         """Bytes by kind on a worker of a stage at its fullest moment."""
         share, numel, last = self.share, self.numel(stage), stage == self.stages - 1
         under_way = min(self.stages - stage, self.micro_batches)
-        stand_ins = 2 * (share.block_numel + last * share.words * share.model.width)
+        stand_ins = 2 * (share.block_numel + last * share.words * share.model.hidden_size)
         gathered = 2 * share.handed_on if share.tensor > 1 else share.handed_on
-        gate = 6 * share.rows * share.model.inner // share.tensor
+        gate = 6 * share.rows * share.model.intermediate_size // share.tensor
         scores = 2 * share.rows * share.words if last else 0
         return {
             "parameters": 2 * numel,
@@ -170,7 +170,7 @@ class Layout:
         }
 
 
-def megatron_cost(layout: Layout) -> Cost:
+def megatron_cost(layout: MegatronLayout) -> Cost:
     """The closed form of one step."""
     stages, micro_batches = range(layout.stages), layout.micro_batches
     most = max(map(layout.numel, stages))
@@ -181,7 +181,7 @@ def megatron_cost(layout: Layout) -> Cost:
     whole += summing[0] + gathering[0]
     compute = max(micro_batches * sum(each) + update for each, update in zip(layout.computing, updates, strict=True))
     share, copies = layout.share, layout.copies
-    memory = max(map(layout.memory, stages), key=total)
+    memory = max(map(layout.memory, stages), key=total_bytes)
     notes = (
         f"as Megatron-LM runs it: {copies} copies, {layout.stages} stage(s), {share.tensor} neighbour(s) share each "
         f"linear layer; {micro_batches} micro-batch(es) of {share.samples} sample(s)",
@@ -190,13 +190,13 @@ def megatron_cost(layout: Layout) -> Cost:
         compute=compute,
         bubble=max(0.0, alone - compute),
         exposed_communication=max(0.0, whole - max(alone, compute)),
-        sent=summed([summing[1], gathering[1], *_sent(layout)], layout.place.num_ranks),
+        sent=sum_traffic([summing[1], gathering[1], *_sent(layout)], layout.place.num_ranks),
         memory=memory,
         notes=notes,
     )
 
 
-def _sent(layout: Layout) -> list[Sequence[Traffic]]:
+def _sent(layout: MegatronLayout) -> list[Sequence[Traffic]]:
     """What ranks send for all micro-batches: to neighbours and to other stages."""
     width, tensor = layout.copies * layout.share.tensor, layout.share.tensor
     found = []

@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.perf.compute.compute import Work
-from geartrain.perf.workload.decoder import Decoder
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.workload.decoder import DecoderDims
 
 Shape = tuple[int, ...]
-Ways = tuple[tuple[Work, ...], tuple[Work, ...]]
+Ways = tuple[tuple[OpCost, ...], tuple[OpCost, ...]]
 """In forward and in backward."""
 
 _TYPE, _BYTES = "bfloat16", 2
@@ -29,43 +29,48 @@ _PADDED = 128  # Megatron-LM makes the vocabulary a multiple of that for every n
 class Share:
     """What one of `tensor` neighbours has of a transformer, for `samples` at a time."""
 
-    model: Decoder
+    model: DecoderDims
     tensor: int
     samples: int
 
     @property
     def rows(self) -> int:
         """Tokens at a time."""
-        return self.samples * self.model.tokens
+        return self.samples * self.model.seq_len
 
     @property
     def words(self) -> int:
         """Of the vocabulary, with those that make it even."""
-        return -(-self.model.vocabulary // (_PADDED * self.tensor)) * _PADDED
+        return -(-self.model.vocab_size // (_PADDED * self.tensor)) * _PADDED
 
     @property
     def maps(self) -> tuple[Shape, ...]:
         """Weights of a block: outputs and inputs."""
         model, t = self.model, self.tensor
-        joined = (model.queries + 2 * model.keys) // t, model.width
-        return joined, (model.width, model.queries // t), (2 * model.inner // t, model.width), _narrow(model, t)
+        joined = (model.q_size + 2 * model.kv_size) // t, model.hidden_size
+        return (
+            joined,
+            (model.hidden_size, model.q_size // t),
+            (2 * model.intermediate_size // t, model.hidden_size),
+            _narrow(model, t),
+        )
 
     @property
     def block_numel(self) -> int:
         """Parameters of a block."""
-        return sum(outputs * inputs for outputs, inputs in self.maps) + 2 * self.model.width
+        return sum(outputs * inputs for outputs, inputs in self.maps) + 2 * self.model.hidden_size
 
     @property
     def handed_on(self) -> int:
         """Bytes of the vectors of all tokens."""
-        return self.rows * self.model.width * _BYTES
+        return self.rows * self.model.hidden_size * _BYTES
 
     def block(self) -> Ways:
         """Of a block."""
         model, t, rows = self.model, self.tensor, self.rows
-        some = rows // t, model.width
-        queries, keys = (rows, model.queries // t), (rows, model.keys // t)
-        gated, inner = (rows, 2 * model.inner // t), (rows, model.inner // t)
+        some = rows // t, model.hidden_size
+        queries, keys = (rows, model.q_size // t), (rows, model.kv_size // t)
+        gated, inner = (rows, 2 * model.intermediate_size // t), (rows, model.intermediate_size // t)
         maps = [_linear(rows, *weight) for weight in self.maps]
         attending = self._attention()
         norm, add = _moving("_fused_rms_norm", some, some), _moving("add", some, some, some)
@@ -84,16 +89,16 @@ class Share:
 
     def embedding(self) -> Ways:
         """Of looking words up, whose gradients are made whole and then added in fp32."""
-        every = self.rows, self.model.width
-        table = self.words, self.model.width
-        numel = self.words * self.model.width
-        adding = Work("merge", 0.0, (_BYTES + 8.0) * numel, "bf16")
+        every = self.rows, self.model.hidden_size
+        table = self.words, self.model.hidden_size
+        numel = self.words * self.model.hidden_size
+        adding = OpCost("merge", 0.0, (_BYTES + 8.0) * numel, "bf16")
         return (_moving("embedding", every, every),), (_moving("embedding_dense_backward", every, table), adding)
 
     def scores(self) -> Ways:
         """Of the last norm, the scores and the loss."""
-        some, scores = (self.rows // self.tensor, self.model.width), (self.rows, self.words)
-        forward, backward = _linear(self.rows, self.words, self.model.width)
+        some, scores = (self.rows // self.tensor, self.model.hidden_size), (self.rows, self.words)
+        forward, backward = _linear(self.rows, self.words, self.model.hidden_size)
         return (
             (_moving("_fused_rms_norm", some, some), forward, _moving("_log_softmax", scores, scores, scores)),
             (
@@ -103,12 +108,13 @@ class Share:
             ),
         )
 
-    def _attention(self) -> tuple[Work, Work]:
+    def _attention(self) -> tuple[OpCost, OpCost]:
         model, samples, t = self.model, self.samples, self.tensor
         query, key = (
-            (samples, numel // t // model.head, model.tokens, model.head) for numel in (model.queries, model.keys)
+            (samples, numel // t // model.head_dim, model.seq_len, model.head_dim)
+            for numel in (model.q_size, model.kv_size)
         )
-        flop = 4.0 * samples * model.tokens**2 * model.queries / t
+        flop = 4.0 * samples * model.seq_len**2 * model.q_size / t
         name = "aten._scaled_dot_product_flash_attention"
         return (
             _computing(f"{name}.default", flop, (query, key, key, query)),
@@ -118,15 +124,15 @@ class Share:
     def kept(self) -> int:
         """Bytes that a block keeps for backward: what its norms, maps, attention and gate take."""
         model = self.model
-        numel = 4 * model.width + 2 * model.queries + 2 * model.keys + 3 * model.inner
-        return self.rows * (_BYTES * numel + 4 * model.queries // model.head) // self.tensor
+        numel = 4 * model.hidden_size + 2 * model.q_size + 2 * model.kv_size + 3 * model.intermediate_size
+        return self.rows * (_BYTES * numel + 4 * model.q_size // model.head_dim) // self.tensor
 
 
-def _narrow(model: Decoder, tensor: int) -> Shape:
-    return model.width, model.inner // tensor
+def _narrow(model: DecoderDims, tensor: int) -> Shape:
+    return model.hidden_size, model.intermediate_size // tensor
 
 
-def _linear(rows: int, outputs: int, inputs: int) -> tuple[Work, tuple[Work, Work]]:
+def _linear(rows: int, outputs: int, inputs: int) -> tuple[OpCost, tuple[OpCost, OpCost]]:
     """The product of a linear map, and those of its backward pass."""
     given, weight, out = (rows, inputs), (outputs, inputs), (rows, outputs)
     flop = 2.0 * rows * outputs * inputs
@@ -139,14 +145,14 @@ def _linear(rows: int, outputs: int, inputs: int) -> tuple[Work, tuple[Work, Wor
     )
 
 
-def _computing(op: str, flop: float, shapes: Sequence[Shape], out: str = _TYPE) -> Work:
+def _computing(op: str, flop: float, shapes: Sequence[Shape], out: str = _TYPE) -> OpCost:
     """A kernel that computes; in fp32 it adds to what was there."""
     types = (_TYPE,) * (len(shapes) - 1) + (out,)
     moved = _BYTES * sum(map(_numel, shapes)) + (6 * _numel(shapes[-1]) if out != _TYPE else 0)
-    return Work(op, flop, float(moved), "bf16", key=(op, tuple(shapes), types))
+    return OpCost(op, flop, float(moved), "bf16", key=(op, tuple(shapes), types))
 
 
-def _moving(op: str, *shapes: Shape) -> Work:
+def _moving(op: str, *shapes: Shape) -> OpCost:
     """A kernel that waits for memory."""
     return _computing(f"aten.{op}.default", 0.0, shapes)
 

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.on_topology import native_groups
+from geartrain.perf.comm.transfer_times import concurrent_collectives_cost
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.split import shared_blocks, usable
+from geartrain.perf.workload.tp_sharding import divisible_tp_pairs, sequence_parallel_blocks
 
 
 def splits_note(workload: Workload, size: int, sequence: bool = False) -> str:
     """What a reader must know of linear maps, and with `sequence` of positions, that so many neighbours share."""
-    splits = usable(workload.splits, size)
+    splits = divisible_tp_pairs(workload.tp_pairs, size)
     if not splits:
         return f"no linear layers can be split over {size} workers, so all do the same work"
     note = f"{len(splits)} pair(s) of linear layers are split over {size} workers"
     if not sequence:
         return note
-    blocks = shared_blocks(workload.name, workload.sequence, workload.splits, size)
-    mine = sum(any(block.holds(split.columns[0]) for block in blocks) for split in splits)
+    blocks = sequence_parallel_blocks(workload.name, workload.sequence_blocks, workload.tp_pairs, size)
+    mine = sum(any(block.contains(split.columns[0]) for block in blocks) for split in splits)
     rest = f" around {mine} of them" if mine < len(splits) else ""
     return f"{note}, and so are the positions of each sample{rest}"
 
@@ -50,4 +50,4 @@ def group_sum(
     """
     element = sent_size(workload)
     groups = [range(begin, begin + size) for begin in range(first, first + size * len(samples), size)]
-    return native_groups(place, kind, [count * numel * element for count in samples], groups, element)
+    return concurrent_collectives_cost(place, kind, [count * numel * element for count in samples], groups, element)

@@ -1,4 +1,4 @@
-"""`ShardedShapes`: what `ShardedWorker` sends and when, for a model without numbers.
+"""`ShardedShapes`: what `FSDPWorker` sends and when, for a model without numbers.
 
 PyTorch's `fully_shard` refuses such models. Here hooks say which unit runs, and gradients, as they arrive, which unit
 is done; the same collectives follow, in the same order, with the same copies in and out of flat tensors. A test holds
@@ -21,24 +21,29 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.cache import Memo, Same
-from geartrain.common.torch_compat import backward_with, without_dispatch
+from geartrain.common.torch_compat import run_backward, without_dispatch
 from geartrain.distributed.parallel.apply.fsdp import model_units
-from geartrain.distributed.parallel.apply.fsdp_comm import ShardCollectives
-from geartrain.distributed.parallel.fsdp_units import all_hold_some, held_by, own_rows, padded
-from geartrain.distributed.parallel.layout import Sharding
+from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives
+from geartrain.distributed.parallel.fsdp_units import (
+    all_shards_nonempty,
+    local_shard_rows,
+    padded_shard_numel,
+    unit_param_indices,
+)
+from geartrain.distributed.parallel.layout import FSDPLayout
 from geartrain.distributed.parallel.replay.fsdp_copies import into_gather, into_sum, out_of_gather
-from geartrain.distributed.parallel.replay.tape import Collectives, Written, WrittenCollectives
+from geartrain.distributed.parallel.replay.tape import ReplayCollectives, Written, WrittenCollectives
 from geartrain.distributed.parallel.replay.tensor import GroupSums
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.capture.accounting import charge, charge_all, charged_to
-from geartrain.perf.compute.hosts import copy_work
-from geartrain.perf.workload.spec import Part
-from geartrain.perf.workload.split import split_workload
-from geartrain.training.core.backward import on_device, update, update_on_host
-from geartrain.training.core.buckets import trainable
+from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.workload.spec import Block
+from geartrain.perf.workload.tp_sharding import shard_workload
+from geartrain.training.core.backward import batch_to_device, step_optimizer, step_optimizer_on_host
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, in_passes
+from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, iter_microbatches
 
 
 @dataclass(eq=False)
@@ -91,22 +96,22 @@ _LAYOUTS: Memo[_Layout] = Memo(16)
 
 def _layout(task: Task, model: nn.Module) -> _Layout:
     names, listed = model_units(task, model), [name for name, _ in model.named_parameters()]
-    held = [held_by(unit, listed) for unit in names]
+    held = [unit_param_indices(unit, listed) for unit in names]
     owners = [name for name, module in model.named_modules() if any(True for _ in module.parameters(recurse=False))]
-    parts = [Part(modules=tuple(unit), shape=()) for unit in names]
+    parts = [Block(modules=tuple(unit), shape=()) for unit in names]
     return _Layout(
         held=held,
         rest=sorted(set(range(len(listed))).difference(*held)),
-        watched=[(name, at) for at, part in enumerate(parts) for name in owners if part.holds(name)],
+        watched=[(name, at) for at, part in enumerate(parts) for name in owners if part.contains(name)],
     )
 
 
 class ShardedShapes(Worker):
-    """One worker; arguments as of `ShardedWorker`."""
+    """One worker; arguments as of `FSDPWorker`."""
 
-    def __init__(self, ctx: Context, task: Task, sharding: Sharding) -> None:
+    def __init__(self, ctx: Context, task: Task, sharding: FSDPLayout) -> None:
         self._device = ctx.device
-        self._collectives = ShardCollectives(ctx, sharding.mesh(ctx), sharding.wire, offload=sharding.offload)
+        self._collectives = FSDPCollectives(ctx, sharding.mesh(ctx), sharding.comm_dtype, offload=sharding.cpu_offload)
         self._motions: Motions | Repeated
         if isinstance(task, WorkloadTask) and task.recorded:
             self._motions = Repeated(task, sharding, self._collectives)
@@ -115,11 +120,11 @@ class ShardedShapes(Worker):
         self.model = self._motions.model
 
     def step(self, batches: Batches) -> StepResult:
-        batch = on_device(batches.take(), self._device)
+        batch = batch_to_device(batches.take(), self._device)
         self._motions.step(batch)
         return StepResult(None, batch.num_samples)
 
-    def assemble(self) -> None:
+    def gather_full_model(self) -> None:
         self._motions.assemble()
 
     def state_dict(self) -> dict[str, Any]:
@@ -137,40 +142,40 @@ class Motions:
     """Goes through the steps of one worker.
 
     Args:
-        task, sharding: as of `ShardedWorker`.
+        task, sharding: as of `FSDPWorker`.
         collectives: what the worker sends with.
         device, seed: of the worker.
     """
 
     def __init__(
-        self, task: Task, sharding: Sharding, collectives: Collectives, device: torch.device, seed: int
+        self, task: Task, sharding: FSDPLayout, collectives: ReplayCollectives, device: torch.device, seed: int
     ) -> None:
         self._sums = None
-        if sharding.tensor > 1:
+        if sharding.tp > 1:
             whole = task.workload if isinstance(task, WorkloadTask) else task_workload(task)
-            task = WorkloadTask(split_workload(whole, sharding.tensor))
-        self._device, self._task, self._ahead, self._passes = device, task, sharding.prefetch, sharding.passes
+            task = WorkloadTask(shard_workload(whole, sharding.tp))
+        self._device, self._task, self._ahead, self._passes = device, task, sharding.prefetch, sharding.num_microbatches
         model = task.model(seed)
         self.model = model if all(p.is_meta for p in model.parameters()) else model.to(device)
-        if sharding.tensor > 1:
-            self._sums = GroupSums(self.model, whole, sharding.tensor, collectives.sum_maps)
+        if sharding.tp > 1:
+            self._sums = GroupSums(self.model, whole, sharding.tp, collectives.sum_maps)
         self._collectives = collectives
-        self._parameters = trainable(self.model)
+        self._parameters = trainable_parameters(self.model)
         own = [_part(p, self._collectives) for p in self._parameters]
         self._own = dict(zip(self._parameters, own, strict=True))
         self._optimizer = task.optimizer(own)
-        self._offload = sharding.offload
-        self._update = partial(update, task, self._optimizer)
-        if sharding.offload:
+        self._offload = sharding.cpu_offload
+        self._update = partial(step_optimizer, task, self._optimizer)
+        if sharding.cpu_offload:
             state = task.workload.optimizer_state if isinstance(task, WorkloadTask) else None
-            self._update = partial(update_on_host, task, self._optimizer, state)
-        self._all_hold_some = all_hold_some([tuple(p.shape) for p in self._parameters], sharding.size)
+            self._update = partial(step_optimizer_on_host, task, self._optimizer, state)
+        self._all_hold_some = all_shards_nonempty([tuple(p.shape) for p in self._parameters], sharding.dp_shard)
         self._root, self._units = self._laid_out(_LAYOUTS.get(Same(task), lambda: _layout(task, self.model)), sharding)
         self._unit_of = {p: at for at, unit in enumerate(self._units) for p in unit.parameters}
         self._here = len(self._units)
         self._hooks: list[RemovableHandle] = [p.register_post_accumulate_grad_hook(self._arrived) for p in self._own]
 
-    def _laid_out(self, layout: _Layout, sharding: Sharding) -> tuple[_Unit, list[_Unit]]:
+    def _laid_out(self, layout: _Layout, sharding: FSDPLayout) -> tuple[_Unit, list[_Unit]]:
         """What belongs to no unit, and the units; hooks say when each runs."""
         parameters, last = list(self.model.parameters()), len(layout.held) - 1
         units = [
@@ -186,14 +191,14 @@ class Motions:
 
     def _unit(self, parameters: Sequence[nn.Parameter], reshard: bool) -> _Unit:
         size = self._collectives.size
-        parts = [_empty(padded(p.shape, size), dtype=p.dtype) for p in parameters]
+        parts = [_empty(padded_shard_numel(p.shape, size), dtype=p.dtype) for p in parameters]
         return _Unit(parameters, parts, tuple(part.numel() for part in parts), reshard)
 
     def step(self, batch: Batch) -> None:
         """Forward, backward and update."""
         for part in self._own.values():
             part.grad = None
-        for each in in_passes(batch, self._passes):
+        for each in iter_microbatches(batch, self._passes):
             self._pass(each)
         if not self._all_hold_some:
             self._collectives.agree(torch.empty(1, device=self._device))
@@ -212,7 +217,7 @@ class Motions:
             unit.present = unit.present and not unit.reshard
         self._here = len(self._units)
         self._go_back_to(len(self._units) - 1)
-        backward_with(loss, torch.full_like(loss, batch.weight))
+        run_backward(loss, torch.full_like(loss, batch.weight))
         for unit in self._all():
             self._sum(unit)
         for unit in self._units:
@@ -242,10 +247,10 @@ class Motions:
         if unit.present or unit.under_way or not unit.parts:
             return
         size, kept = self._collectives.size, unit.parts[0].dtype
-        travels = self._task.arithmetic or kept
+        travels = self._task.compute_dtype or kept
         charge_all(into_gather(unit.sizes, size, kept, travels))
         if self._offload:
-            charge(copy_work(unit.numel * kept.itemsize))
+            charge(host_copy_cost(unit.numel * kept.itemsize))
         mine, whole = (_empty(count, dtype=travels) for count in (unit.numel, size * unit.numel))
         unit.under_way = self._collectives.gather(whole, mine), whole
 
@@ -293,7 +298,7 @@ class Motions:
             return
         unit.done, size = True, self._collectives.size
         shapes, dtype = tuple(tuple(gradient.shape) for gradient in gradients), gradients[0].dtype
-        numel = sum(padded(shape, size) for shape in shapes)
+        numel = sum(padded_shard_numel(shape, size) for shape in shapes)
         charge_all(into_sum(shapes, numel, size, dtype))
         self._collectives.reduce(_empty(numel, dtype=dtype), _empty(size * numel, dtype=dtype))
 
@@ -307,7 +312,7 @@ class Motions:
     def assemble(self) -> None:
         """Every parameter is gathered, one after another."""
         for parameter in self.model.parameters():
-            numel, size = padded(parameter.shape, self._collectives.size), self._collectives.size
+            numel, size = padded_shard_numel(parameter.shape, self._collectives.size), self._collectives.size
             part, whole = (_empty(count, dtype=parameter.dtype) for count in (numel, size * numel))
             self._collectives.gather(whole, part, exact=True).wait()
 
@@ -321,9 +326,9 @@ class Motions:
             parameter.grad = None
 
 
-def _part(parameter: nn.Parameter, collectives: Collectives) -> nn.Parameter:
+def _part(parameter: nn.Parameter, collectives: ReplayCollectives) -> nn.Parameter:
     """This worker's part of a parameter; it may have no rows."""
-    mine = own_rows(parameter.shape[0], collectives.size, collectives.place)
+    mine = local_shard_rows(parameter.shape[0], collectives.size, collectives.place)
     return nn.Parameter(_empty(mine, *parameter.shape[1:], dtype=parameter.dtype))
 
 
@@ -333,9 +338,9 @@ def _part(parameter: nn.Parameter, collectives: Collectives) -> nn.Parameter:
 class Repeated:
     """What another worker did whose parts have as many rows; arguments as of `Motions`."""
 
-    def __init__(self, task: WorkloadTask, sharding: Sharding, collectives: ShardCollectives) -> None:
+    def __init__(self, task: WorkloadTask, sharding: FSDPLayout, collectives: FSDPCollectives) -> None:
         extents = {parameter.shape[0] for parameter in task.workload.parameters}
-        alike = tuple(own_rows(extent, collectives.size, collectives.place) for extent in sorted(extents))
+        alike = tuple(local_shard_rows(extent, collectives.size, collectives.place) for extent in sorted(extents))
         self._collectives = collectives
         self._notes = _NOTES.get(
             (Same(task), sharding, alike), lambda: _Notes(task, sharding, collectives.size, collectives.place)
@@ -357,7 +362,7 @@ class Repeated:
 class _Notes:
     """Of the workers that do the same."""
 
-    def __init__(self, task: WorkloadTask, sharding: Sharding, size: int, place: int) -> None:
+    def __init__(self, task: WorkloadTask, sharding: FSDPLayout, size: int, place: int) -> None:
         self._written = WrittenCollectives(size, place)
         with charged_to(None):
             self._motions = Motions(task, sharding, self._written, torch.device("meta"), 0)

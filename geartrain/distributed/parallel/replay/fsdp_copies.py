@@ -14,15 +14,15 @@ import torch.distributed.fsdp  # which defines `torch.ops.fsdp`
 from torch import Tensor
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.perf.capture.accounting import Works, uncharged
-from geartrain.perf.capture.op_cost import FREE, work_of
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.capture.accounting import OpCostSequence, uncharged
+from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
+from geartrain.perf.compute.compute import OpCost
 
 Sizes = tuple[int, ...]
 
 
 @lru_cache(maxsize=4096)
-def into_gather(sizes: Sizes, size: int, kept: torch.dtype, travels: torch.dtype) -> Works:
+def into_gather(sizes: Sizes, size: int, kept: torch.dtype, travels: torch.dtype) -> OpCostSequence:
     """A worker's parts of a unit, of so many elements each, cast if they travel in another type, and put into the
     tensor that gathers those of `size` workers.
     """
@@ -39,7 +39,7 @@ def into_gather(sizes: Sizes, size: int, kept: torch.dtype, travels: torch.dtype
 
 
 @lru_cache(maxsize=4096)
-def out_of_gather(sizes: Sizes, size: int, dtype: torch.dtype) -> Works:
+def out_of_gather(sizes: Sizes, size: int, dtype: torch.dtype) -> OpCostSequence:
     """Whole parameters, out of what was gathered."""
 
     def run() -> None:
@@ -50,7 +50,7 @@ def out_of_gather(sizes: Sizes, size: int, dtype: torch.dtype) -> Works:
 
 
 @lru_cache(maxsize=4096)
-def into_sum(shapes: tuple[Sizes, ...], numel: int, size: int, dtype: torch.dtype) -> Works:
+def into_sum(shapes: tuple[Sizes, ...], numel: int, size: int, dtype: torch.dtype) -> OpCostSequence:
     """Gradients of these shapes, into the tensor of which each of `size` workers gets `numel` elements."""
 
     def run() -> None:
@@ -64,22 +64,22 @@ def _empty(*shape: int, dtype: torch.dtype) -> Tensor:
     return torch.empty(shape, dtype=dtype, device="meta")
 
 
-def _seen(run: Callable[[], None]) -> Works:
-    with uncharged(), torch.no_grad(), _Operations() as operations:
+def _seen(run: Callable[[], None]) -> OpCostSequence:
+    with uncharged(), torch.no_grad(), _CopyOpRecorder() as operations:
         run()
-    return Works(tuple(operations.works))
+    return OpCostSequence(tuple(operations.works))
 
 
-class _Operations(DispatchMode):
+class _CopyOpRecorder(DispatchMode):
     """Takes down the work of what runs inside."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.works = list[Work]()
+        self.works = list[OpCost]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        work = work_of(func, args, kwargs, result)
-        if work is not FREE:
+        work = estimate_op_cost(func, args, kwargs, result)
+        if work is not ZERO_COST:
             self.works.append(work)
         return result

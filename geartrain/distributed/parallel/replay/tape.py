@@ -9,13 +9,13 @@ from typing import Any, Protocol
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.parallel.apply.fsdp_comm import ShardCollectives
-from geartrain.models.tasks.walk import Tape, Walk
+from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives
+from geartrain.models.tasks.backward_recording import BackwardRecorder, RecordedBackward
 from geartrain.perf.capture.accounting import charge_all, charged_to
 
 
-class Collectives(Protocol):
-    """See `ShardCollectives`."""
+class ReplayCollectives(Protocol):
+    """See `FSDPCollectives`."""
 
     @property
     def size(self) -> int: ...
@@ -23,9 +23,9 @@ class Collectives(Protocol):
     @property
     def place(self) -> int: ...
 
-    def gather(self, whole: Tensor, mine: Tensor, *, exact: bool = False) -> dist.Work: ...
+    def gather(self, full: Tensor, shard: Tensor, *, exact: bool = False) -> dist.Work: ...
 
-    def reduce(self, mine: Tensor, whole: Tensor) -> None: ...
+    def reduce(self, shard: Tensor, full: Tensor) -> None: ...
 
     def agree(self, flag: Tensor) -> None: ...
 
@@ -34,7 +34,7 @@ class Collectives(Protocol):
     def wait(self) -> None: ...
 
 
-Call = Callable[[ShardCollectives, dict[int, dist.Work]], object]
+Call = Callable[[FSDPCollectives, dict[int, dist.Work]], object]
 """Does the same with the collectives of another worker; gathers under way stand under the number of their call."""
 
 
@@ -46,55 +46,55 @@ class Written:
         walk: its stops are positions in `calls`.
     """
 
-    walk: Walk
+    walk: RecordedBackward
     calls: tuple[Call, ...]
 
-    def repeat(self, collectives: ShardCollectives) -> None:
+    def repeat(self, collectives: FSDPCollectives) -> None:
         """The same, on the worker that has these collectives."""
         under_way: dict[int, dist.Work] = {}
-        for works, position in self.walk.stops:
+        for works, position in self.walk.grad_events:
             if works.items:
                 charge_all(works)
             self.calls[position](collectives, under_way)
-        if self.walk.rest.items:
-            charge_all(self.walk.rest)
+        if self.walk.trailing_costs.items:
+            charge_all(self.walk.trailing_costs)
 
 
 class WrittenCollectives:
     """Stands for the collectives of a worker while its program is written down.
 
     Args:
-        size, place: see `ShardCollectives`.
+        size, place: see `FSDPCollectives`.
     """
 
     def __init__(self, size: int, place: int) -> None:
         self.size, self.place = size, place
-        self._tape, self._calls = Tape(), list[Call]()
+        self._tape, self._calls = BackwardRecorder(), list[Call]()
 
     def written(self, program: Callable[[], None]) -> Written:
         """What the program charges and calls; no simulated time passes."""
-        self._tape, self._calls = Tape(), []
+        self._tape, self._calls = BackwardRecorder(), []
         with charged_to(self._tape), self._tape:
             program()
-        return Written(self._tape.end(), tuple(self._calls))
+        return Written(self._tape.finish(), tuple(self._calls))
 
     def _note(self, call: Call) -> int:
-        self._tape.stop(len(self._calls))
+        self._tape.on_grad_ready(len(self._calls))
         self._calls.append(call)
         return len(self._calls) - 1
 
-    def gather(self, whole: Tensor, mine: Tensor, *, exact: bool = False) -> dist.Work:
-        """See `ShardCollectives`, also for the others."""
+    def gather(self, full: Tensor, shard: Tensor, *, exact: bool = False) -> dist.Work:
+        """See `FSDPCollectives`, also for the others."""
         number = len(self._calls)
 
-        def begin(collectives: ShardCollectives, under_way: dict[int, dist.Work]) -> None:
-            under_way[number] = collectives.gather(whole, mine, exact=exact)
+        def begin(collectives: FSDPCollectives, under_way: dict[int, dist.Work]) -> None:
+            under_way[number] = collectives.gather(full, shard, exact=exact)
 
         self._note(begin)
         return _WrittenWork(lambda: self._note(lambda _, under_way: under_way.pop(number).wait()))
 
-    def reduce(self, mine: Tensor, whole: Tensor) -> None:
-        self._note(lambda collectives, _: collectives.reduce(mine, whole))
+    def reduce(self, shard: Tensor, full: Tensor) -> None:
+        self._note(lambda collectives, _: collectives.reduce(shard, full))
 
     def agree(self, flag: Tensor) -> None:
         self._note(lambda collectives, _: collectives.agree(flag))

@@ -1,4 +1,4 @@
-"""`SplitShapes`: what `SplitWorker` computes and sends, for a model without numbers.
+"""`SplitShapes`: what `TPWorker` computes and sends, for a model without numbers.
 
 Each worker runs the step that is left of a workload when its linear maps are split. The sums of a pair stand where its
 last map begins and where the gradient of its first one is there: all wait for them, so that this changes no time.
@@ -15,49 +15,56 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
-from geartrain.distributed.parallel.apply.grad_sync import GradientCopies, sum_flat, tensor_mesh
+from geartrain.distributed.parallel.apply.grad_sync import ReplicaGradSync, all_reduce_flattened, make_tp_mesh
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.capture.accounting import charge
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.split import Exchange, exchanges, parameters_apart, split_workload
-from geartrain.training.core.backward import gradients_of, on_device, update
-from geartrain.training.core.buckets import trainable
+from geartrain.perf.workload.tp_sharding import (
+    TPCollective,
+    sequence_parallel_parameters,
+    shard_workload,
+    tp_collectives,
+)
+from geartrain.training.core.backward import accumulate_gradients, batch_to_device, step_optimizer
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batches, StepResult, Task, Worker, in_passes
+from geartrain.training.core.worker import Batches, StepResult, Task, Worker, iter_microbatches
 
 
 class SplitShapes(Worker):
-    """One worker; arguments as of `SplitWorker`."""
+    """One worker; arguments as of `TPWorker`."""
 
     def __init__(self, ctx: Context, task: Task, size: int, sequence: bool = False, passes: int = 1) -> None:
         self._ctx, self._passes = ctx, passes
         whole = task.workload if isinstance(task, WorkloadTask) else task_workload(task)
-        self._task = WorkloadTask(split_workload(whole, size, sequence))
+        self._task = WorkloadTask(shard_workload(whole, size, sequence))
         self.model = self._task.model(ctx.seed)
-        mesh = tensor_mesh(ctx, size)
-        self._copies = GradientCopies(mesh)
-        self._parameters = trainable(self.model)
+        mesh = make_tp_mesh(ctx, size)
+        self._copies = ReplicaGradSync(mesh)
+        self._parameters = trainable_parameters(self.model)
         self._optimizer = self._task.optimizer(self._parameters)
         self._group = mesh.get_group("tensor")
         add = partial(dist.all_reduce, group=self._group)
         self._sums = GroupSums(self.model, whole, size, add, halves=self._group if sequence else None)
         named = dict(self.model.named_parameters())
-        self._apart = [named[name] for name in parameters_apart(whole, size)] if sequence else []
+        self._apart = [named[name] for name in sequence_parallel_parameters(whole, size)] if sequence else []
 
     def step(self, batches: Batches) -> StepResult:
-        batch = on_device(batches.take(), self._ctx.device)
+        batch = batch_to_device(batches.take(), self._ctx.device)
         for parameter in self._parameters:
             parameter.grad = None
-        for part in in_passes(batch, self._passes):
+        for part in iter_microbatches(batch, self._passes):
             self._sums.samples = part.num_samples
-            gradients_of(self._task, self.model, part)
+            accumulate_gradients(self._task, self.model, part)
         if self._apart:
-            sum_flat([parameter.grad for parameter in self._apart if parameter.grad is not None], self._group)
+            all_reduce_flattened(
+                [parameter.grad for parameter in self._apart if parameter.grad is not None], self._group
+            )
         gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
-        self._copies.sum(gradients, torch.empty(1, dtype=gradients[0].dtype, device="meta"))
-        update(self._task, self._optimizer)
+        self._copies.all_reduce(gradients, torch.empty(1, dtype=gradients[0].dtype, device="meta"))
+        step_optimizer(self._task, self._optimizer)
         return StepResult(None, batch.num_samples)
 
     def state_dict(self) -> dict[str, Any]:
@@ -98,15 +105,15 @@ class GroupSums:
         self.samples, self._add, self._halves, self._hooks, self._size = 0, add, halves, list[Any](), size
         self._dtype = torch.bfloat16 if whole.dtype in ("bf16", "fp16") else next(model.parameters()).dtype
         self._work = whole.dtype
-        for exchange in exchanges(whole, size, halves is not None):
-            layer, make = model.get_submodule(whole.layers[exchange.place].name), partial(self._make, exchange)
+        for exchange in tp_collectives(whole, size, halves is not None):
+            layer, make = model.get_submodule(whole.layers[exchange.layer_index].name), partial(self._make, exchange)
             if exchange.backward:
                 weight: Any = next(layer.parameters())
                 self._hooks.append(weight.register_post_accumulate_grad_hook(make))
             else:
                 self._hooks.append(layer.register_forward_pre_hook(make))
 
-    def _make(self, exchange: Exchange, *_: Any) -> None:
+    def _make(self, exchange: TPCollective, *_: Any) -> None:
         whole = torch.empty(self.samples * exchange.numel, dtype=self._dtype, device="meta")
         if exchange.kind == "all_reduce":
             self._add(whole)
@@ -116,7 +123,7 @@ class GroupSums:
             all_gather_single(whole, part, group=self._halves)
         else:
             reduce_scatter_single(part, whole, group=self._halves)
-        charge(Work("copy", 0.0, 2 * whole.nbytes, self._work))
+        charge(OpCost("copy", 0.0, 2 * whole.nbytes, self._work))
 
     def close(self) -> None:
         for hook in self._hooks:

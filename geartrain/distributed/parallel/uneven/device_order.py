@@ -1,12 +1,14 @@
-"""An order of devices in which neighbours have fast wires, by recursive minimum cuts (the RDO of SPP).
+"""Orders devices by recursive minimum cuts so that adjacent ones have fast links (SPP's RDO).
 
-    order(U) = U                                  if |U| <= 1 or all wires within U are equally fast
+    order(U) = U                                  if |U| <= 1 or all links within U are equally fast
     (U1, U2) = minimum cut of the graph on U      weights: bytes per second between two devices
-    order(U) = order(U1) ++ order(U2)             each possibly reversed, so that the ends that touch have a fast wire
+    order(U) = order(U1) ++ order(U2)             each possibly reversed, to join them by a fast link
 
-Slow boundaries are crossed as few times as possible by stages that are stretches of this order. Paper: Luo and others,
-2022, arXiv 2204.10562; recalled. Chosen here: the side with the smallest device comes first; among cuts of equal weight
-the most balanced one; the order of equally fast devices stays.
+Stages on contiguous ranges of this order cross slow boundaries as rarely as possible. Tie-breaking is chosen here: the
+side with the lowest device comes first, the most balanced of equal cuts wins, and equally fast devices keep their
+order.
+
+Source: Luo et al., 2022, arXiv 2204.10562, as recalled.
 """
 
 from __future__ import annotations
@@ -15,76 +17,82 @@ import itertools
 import math
 from collections.abc import Sequence
 
-_FEW = 10
-"""Devices up to which all cuts are looked at (511), to find the most balanced of equal weight; chosen."""
+_MAX_EXHAUSTIVE_DEVICES = 10
+"""Chosen device limit for enumerating all cuts (511) to find the most balanced minimum cut."""
 
-_SAME = 1e-9
-"""Relative difference below which two rates are the same."""
+_REL_TOLERANCE = 1e-9
+"""Relative difference below which two bandwidths count as equal."""
 
-Rates = Sequence[Sequence[float]]
-"""rates[a][b]: bytes per second between devices a and b, the same both ways; infinite if nothing is in between."""
+BandwidthMatrix = Sequence[Sequence[float]]
+"""Symmetric matrix of bytes per second between devices, infinite if no link limits a pair."""
 
 
-def min_cut_order(rates: Rates) -> tuple[int, ...]:
-    """All devices in an order in which slow wires are crossed seldom.
+def min_cut_order(bandwidths: BandwidthMatrix) -> tuple[int, ...]:
+    """Return the devices in an order that crosses slow links as rarely as possible.
 
-    Example: devices 0 and 2 in one place, 1 and 3 in another.
-        >>> min_cut_order([[0, 1, 9, 1], [1, 0, 1, 9], [9, 1, 0, 1], [1, 9, 1, 0]])
-        (0, 2, 1, 3)
+    >>> min_cut_order([[0, 1, 9, 1], [1, 0, 1, 9], [9, 1, 0, 1], [1, 9, 1, 0]])
+    (0, 2, 1, 3)
     """
-    return _order(_finite(rates), tuple(range(len(rates))))
+    return _order(_cap_infinite(bandwidths), tuple(range(len(bandwidths))))
 
 
-def _finite(rates: Rates) -> list[list[float]]:
-    """No wire at all is faster than all wires together."""
-    known = [rate for row in rates for rate in row if math.isfinite(rate)]
-    fastest = len(rates) ** 2 * max(known, default=1.0) or 1.0
-    return [[rate if math.isfinite(rate) else fastest for rate in row] for row in rates]
+def _cap_infinite(bandwidths: BandwidthMatrix) -> list[list[float]]:
+    """Replace infinite bandwidths with a value above the sum of all finite ones."""
+    finite = [bandwidth for row in bandwidths for bandwidth in row if math.isfinite(bandwidth)]
+    fastest = len(bandwidths) ** 2 * max(finite, default=1.0) or 1.0
+    return [[bandwidth if math.isfinite(bandwidth) else fastest for bandwidth in row] for row in bandwidths]
 
 
-def _order(rates: Rates, devices: tuple[int, ...]) -> tuple[int, ...]:
-    between = [rates[a][b] for a, b in itertools.combinations(devices, 2)]
-    if len(devices) <= 1 or max(between) - min(between) <= _SAME * max(between):
+def _order(bandwidths: BandwidthMatrix, devices: tuple[int, ...]) -> tuple[int, ...]:
+    pairwise = [bandwidths[a][b] for a, b in itertools.combinations(devices, 2)]
+    if len(devices) <= 1 or max(pairwise) - min(pairwise) <= _REL_TOLERANCE * max(pairwise):
         return devices
-    if len(devices) > _FEW and len(groups := _apart(rates, devices, min(between))) > 1:
-        return tuple(device for group in groups for device in _order(rates, group))
-    first, second = _cut(rates, devices)
-    left, right = _order(rates, first), _order(rates, second)
+    if (
+        len(devices) > _MAX_EXHAUSTIVE_DEVICES
+        and len(groups := _fast_components(bandwidths, devices, min(pairwise))) > 1
+    ):
+        return tuple(device for group in groups for device in _order(bandwidths, group))
+    first, second = _min_cut(bandwidths, devices)
+    left, right = _order(bandwidths, first), _order(bandwidths, second)
     joined = [(a, b) for a in (left, left[::-1]) for b in (right, right[::-1])]
-    a, b = max(joined, key=lambda pair: rates[pair[0][-1]][pair[1][0]])  # of equal ones the first: nothing reversed
+    a, b = max(joined, key=lambda pair: bandwidths[pair[0][-1]][pair[1][0]])  # Ties prefer no reversal.
     return a + b
 
 
-def _apart(rates: Rates, devices: tuple[int, ...], slowest: float) -> list[tuple[int, ...]]:
-    """Groups that are joined by the slowest wires only, as nodes of one kind are: cuts go between them."""
-    groups, left = list[tuple[int, ...]](), list(devices)
-    while left:
-        found, new = set[int](), {left[0]}
-        while new:
-            found |= new
-            new = {b for b in left if b not in found and any(rates[a][b] > slowest * (1 + _SAME) for a in new)}
-        groups.append(tuple(device for device in left if device in found))
-        left = [device for device in left if device not in found]
+def _fast_components(bandwidths: BandwidthMatrix, devices: tuple[int, ...], slowest: float) -> list[tuple[int, ...]]:
+    """Return the connected components that remain after removing the slowest links."""
+    groups, remaining = list[tuple[int, ...]](), list(devices)
+    while remaining:
+        component, frontier = set[int](), {remaining[0]}
+        while frontier:
+            component |= frontier
+            frontier = {
+                b
+                for b in remaining
+                if b not in component and any(bandwidths[a][b] > slowest * (1 + _REL_TOLERANCE) for a in frontier)
+            }
+        groups.append(tuple(device for device in remaining if device in component))
+        remaining = [device for device in remaining if device not in component]
     return groups
 
 
-def _cut(rates: Rates, devices: tuple[int, ...]) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def _min_cut(bandwidths: BandwidthMatrix, devices: tuple[int, ...]) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Both sides of a minimum cut, each ascending, the one with the smallest device first."""
-    if len(devices) > _FEW:
+    if len(devices) > _MAX_EXHAUSTIVE_DEVICES:
         import networkx  # takes half a second, and few clusters are that large
 
         graph = networkx.Graph()
-        graph.add_weighted_edges_from((a, b, rates[a][b]) for a, b in itertools.combinations(devices, 2))
+        graph.add_weighted_edges_from((a, b, bandwidths[a][b]) for a, b in itertools.combinations(devices, 2))
         _, sides = networkx.stoer_wagner(graph)
         first, second = sorted(tuple(sorted(side)) for side in sides)
         return first, second
     rest = devices[1:]
-    found = []
+    cuts = []
     for size in range(len(rest)):
-        for more in itertools.combinations(rest, size):
-            first = (devices[0], *more)
+        for others in itertools.combinations(rest, size):
+            first = (devices[0], *others)
             second = tuple(device for device in devices if device not in first)
-            found.append((sum(rates[a][b] for a in first for b in second), first, second))
-    least = min(weight for weight, _, _ in found)
-    equal = [(first, second) for weight, first, second in found if weight <= least * (1 + _SAME)]
+            cuts.append((sum(bandwidths[a][b] for a in first for b in second), first, second))
+    min_weight = min(weight for weight, _, _ in cuts)
+    equal = [(first, second) for weight, first, second in cuts if weight <= min_weight * (1 + _REL_TOLERANCE)]
     return min(equal, key=lambda sides: (abs(len(sides[0]) - len(sides[1])), sides))

@@ -1,16 +1,15 @@
-"""Partition, replication and mapping by dynamic programming (the PRM of SPP).
+"""Pipeline partitioning, replication and mapping by dynamic programming (SPP's PRM).
 
-Devices stand in an order, stages are stretches of the model on stretches of that order. W(l, x, r, i) is what the first
-l parts cost in x stages on the first i devices, the last stage on the last r of them:
+Each stage maps a range of blocks to a range of the ordered devices. W(l, x, r, i) is the cost of the first l blocks in
+x stages on the first i devices, with the last stage on the last r of them:
 
-    C(l, x, r, i) = max(C(l', x - 1, r', i - r), channel at l', work of parts l'+1..l on r devices)
-    A(l, x, r, i) = max(A(l', x - 1, r', i - r), sum of those parts' gradients over r devices)
-    plan          = the one of least M C + A;   l = all parts, i <= all devices, any r
+    C(l, x, r, i) = max(C(l', x - 1, r', i - r), channel at l', compute of blocks l'+1..l on r devices)
+    A(l, x, r, i) = max(A(l', x - 1, r', i - r), all-reduce of those blocks' gradients over r devices)
+    plan          = argmin of M C + A;   l = all blocks, i <= all devices, any r
 
-Each W holds all pairs (C, A) of which none is worse in both: C and A only grow as stages are added, so a worse pair
-never becomes a better plan, and the search is exact for the objective M C + A.
+Each W holds the Pareto front of (C, A). Both only grow as stages are added, so the search is exact for M C + A.
 
-Paper: Luo and others, 2022, arXiv 2204.10562; recalled. Chosen here: the pairs, in place of a search for each A.
+Source: Luo et al., 2022, arXiv 2204.10562, as recalled. The Pareto front replaces a separate search for each A.
 """
 
 from __future__ import annotations
@@ -21,22 +20,22 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.uneven.device_order import Rates
-from geartrain.distributed.parallel.uneven.list_scheduling import Channel
-from geartrain.distributed.parallel.uneven.stage_plan import Plan, Stage
+from geartrain.distributed.parallel.uneven.device_order import BandwidthMatrix
+from geartrain.distributed.parallel.uneven.list_scheduling import ChannelTimes
+from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan
 
 
-class Prices(Protocol):
-    """What stages and channels take for one micro-batch, in seconds."""
+class StageCostModel(Protocol):
+    """Estimates the seconds per micro-batch of candidate pipeline stages and channels."""
 
     @property
-    def num_parts(self) -> int:
-        """Of the model."""
+    def num_blocks(self) -> int:
+        """Number of blocks in the model."""
         ...
 
     @property
     def num_devices(self) -> int:
-        """Of the cluster."""
+        """Number of devices in the cluster."""
         ...
 
     @property
@@ -44,35 +43,35 @@ class Prices(Protocol):
         """Whether a channel carries both directions at a time."""
         ...
 
-    def work(self, parts: range, ranks: tuple[int, ...]) -> tuple[float, float]:
-        """Forward and backward of some parts on devices that share a micro-batch."""
+    def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
+        """Return the forward and backward seconds of `blocks` with a micro-batch split over `ranks`."""
         ...
 
-    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> Channel:
-        """What lies between part `cut - 1` and part `cut`."""
+    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> ChannelTimes:
+        """Return the transfer times between block `cut - 1` and block `cut`."""
         ...
 
-    def gradient_sum(self, parts: range, ranks: tuple[int, ...]) -> float:
-        """Of the gradients of some parts over the devices, once per iteration."""
+    def all_reduce_time(self, blocks: range, ranks: tuple[int, ...]) -> float:
+        """Return the seconds to all-reduce the gradients of `blocks` over `ranks`, once per step."""
         ...
 
-    def fits(self, parts: range, ranks: tuple[int, ...]) -> bool:
-        """Whether so many devices can share a micro-batch and have the memory."""
+    def fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
+        """Return whether `ranks` can split a micro-batch and have enough memory for `blocks`."""
         ...
 
 
 @dataclass(frozen=True)
-class UniformPrices:
-    """Prices as the paper has them: equal devices, and work that is divided by the number of replicas.
+class UniformStageCosts:
+    """The SPP paper's cost model: identical devices, with compute divided evenly among replicas.
 
         P_n = sum of p / r,   c = d / (r r' min b(v, v')),   A = 2 (r - 1)/r sum of alpha / min b within the stage
 
     Args:
-        forward, backward: seconds of each part for a micro-batch on one device.
-        activations, gradients: bytes that a micro-batch hands over, forward and back, at each cut.
-        parameters: bytes of each part.
-        rates: bytes per second between devices.
-        duplex: a channel carries both directions at a time.
+        forward, backward: Seconds per micro-batch of each block on one device.
+        activations, gradients: Bytes per micro-batch sent forward and backward at each split point.
+        parameters: Bytes of each block.
+        bandwidths: Bytes per second between devices.
+        duplex: Whether channels carry both directions at once.
     """
 
     forward: Sequence[float]
@@ -80,146 +79,151 @@ class UniformPrices:
     activations: Sequence[float]
     gradients: Sequence[float]
     parameters: Sequence[float]
-    rates: Rates
+    bandwidths: BandwidthMatrix
     duplex: bool = False
 
     @property
-    def num_parts(self) -> int:
+    def num_blocks(self) -> int:
         return len(self.forward)
 
     @property
     def num_devices(self) -> int:
-        return len(self.rates)
+        return len(self.bandwidths)
 
-    def work(self, parts: range, ranks: tuple[int, ...]) -> tuple[float, float]:
+    def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
         return (
-            sum(self.forward[part] for part in parts) / len(ranks),
-            sum(self.backward[part] for part in parts) / len(ranks),
+            sum(self.forward[block] for block in blocks) / len(ranks),
+            sum(self.backward[block] for block in blocks) / len(ranks),
         )
 
-    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> Channel:
-        rate = len(senders) * len(receivers) * min(self.rates[a][b] for a in senders for b in receivers)
-        return Channel(self.activations[cut - 1] / rate, self.gradients[cut - 1] / rate)
+    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> ChannelTimes:
+        bandwidth = len(senders) * len(receivers) * min(self.bandwidths[a][b] for a in senders for b in receivers)
+        return ChannelTimes(self.activations[cut - 1] / bandwidth, self.gradients[cut - 1] / bandwidth)
 
-    def gradient_sum(self, parts: range, ranks: tuple[int, ...]) -> float:
+    def all_reduce_time(self, blocks: range, ranks: tuple[int, ...]) -> float:
         if len(ranks) == 1:
             return 0.0
-        rate = min(self.rates[a][b] for a in ranks for b in ranks if a != b)
-        return 2 * (len(ranks) - 1) / len(ranks) * sum(self.parameters[part] for part in parts) / rate
+        bandwidth = min(self.bandwidths[a][b] for a in ranks for b in ranks if a != b)
+        return 2 * (len(ranks) - 1) / len(ranks) * sum(self.parameters[block] for block in blocks) / bandwidth
 
-    def fits(self, parts: range, ranks: tuple[int, ...]) -> bool:
+    def fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
         return True
 
 
 @dataclass(frozen=True)
-class _Found:
-    """A way to lay the first parts on the first devices: its C and A, its last stage, and what comes before."""
+class _PartialPlan:
+    """A plan for a prefix of the model: its costs, its last stage and a link to the earlier stages."""
 
     bottleneck: float
-    gradient_sum: float
-    parts: range
+    all_reduce_time: float
+    blocks: range
     ranks: tuple[int, ...]
-    before: _Found | None
+    previous: _PartialPlan | None
 
-    def stages(self) -> tuple[Stage, ...]:
-        last = Stage(parts=(len(self.parts),), ranks=tuple(sorted(self.ranks)))
-        return (*(self.before.stages() if self.before else ()), last)
+    def stages(self) -> tuple[StageAssignment, ...]:
+        last = StageAssignment(blocks_per_chunk=(len(self.blocks),), ranks=tuple(sorted(self.ranks)))
+        return (*(self.previous.stages() if self.previous else ()), last)
 
 
-def partition(
-    prices: Prices,
+def partition_stages(
+    costs: StageCostModel,
     order: Sequence[int],
     num_stages: int,
-    num_micro_batches: int,
+    num_microbatches: int,
     *,
     replicate: bool = True,
-    idle: bool = True,
-) -> tuple[Plan, float]:
-    """PRM: the plan of so many stages that takes least, by M C + A, and that number.
+    allow_idle: bool = True,
+) -> tuple[StagePlan, float]:
+    """Return the plan that minimizes `num_microbatches * bottleneck + all-reduce time`, and that value.
 
     Args:
-        order: of the devices, see `geartrain.distributed.parallel.uneven.device_order`.
-        replicate: several devices may share a stage.
-        idle: devices at the end of the order may stay without a stage.
+        order: Device order. See `geartrain.distributed.parallel.uneven.device_order`.
+        replicate: Whether a stage may run on several devices.
+        allow_idle: Whether devices at the end of the order may go unused.
 
-    StrategyError where there is none.
+    Raises:
+        StrategyError: If no plan is feasible.
     """
-    search = _Search(prices, order, replicate)
-    used = range(num_stages if idle else len(order), len(order) + 1)
-    found = [one for devices in used for one in search.best(prices.num_parts, num_stages, devices)]
-    if not found:
+    search = _PartitionSearch(costs, order, replicate)
+    used = range(num_stages if allow_idle else len(order), len(order) + 1)
+    candidates = [candidate for devices in used for candidate in search.best(costs.num_blocks, num_stages, devices)]
+    if not candidates:
         raise StrategyError(
-            f"a model of {prices.num_parts} part(s) cannot be laid on {prices.num_devices} device(s) in {num_stages} "
+            f"a model of {costs.num_blocks} part(s) cannot be laid on {costs.num_devices} device(s) in {num_stages} "
             "stage(s): each needs a part, a device with the memory, and a sample per device in every micro-batch"
         )
-    objective = [num_micro_batches * one.bottleneck + one.gradient_sum for one in found]
+    objective = [num_microbatches * candidate.bottleneck + candidate.all_reduce_time for candidate in candidates]
     index = objective.index(min(objective))
-    return Plan(found[index].stages()), objective[index]
+    return StagePlan(candidates[index].stages()), objective[index]
 
 
-class _Search:
-    def __init__(self, prices: Prices, order: Sequence[int], replicate: bool) -> None:
-        self._prices, self._order, self._replicate = prices, tuple(order), replicate
+class _PartitionSearch:
+    def __init__(self, costs: StageCostModel, order: Sequence[int], replicate: bool) -> None:
+        self._costs, self._order, self._replicate = costs, tuple(order), replicate
         self._last = functools.cache(self._last_stages)
-        self._channel = functools.cache(prices.channel)
-        self._stage = functools.cache(self._priced)
+        self._channel = functools.cache(costs.channel)
+        self._stage = functools.cache(self._stage_cost)
 
-    def best(self, parts: int, stages: int, devices: int) -> list[_Found]:
-        """W(parts, stages, r, devices) for all r."""
-        return [one for r in self._replicas(devices) for one in self._last(parts, stages, r, devices)]
+    def best(self, blocks: int, stages: int, devices: int) -> list[_PartialPlan]:
+        """Return the candidate plans of a subproblem, for every replica count of its last stage."""
+        return [candidate for r in self._replicas(devices) for candidate in self._last(blocks, stages, r, devices)]
 
     def _replicas(self, devices: int) -> range:
         return range(1, devices + 1) if self._replicate else range(1, min(1, devices) + 1)
 
-    def _last_stages(self, parts: int, stages: int, replicas: int, devices: int) -> list[_Found]:
-        ranks, left = self._order[devices - replicas : devices], devices - replicas
+    def _last_stages(self, blocks: int, stages: int, replicas: int, devices: int) -> list[_PartialPlan]:
+        ranks, remaining = self._order[devices - replicas : devices], devices - replicas
         if stages == 1:
-            if left:
+            if remaining:
                 return []
-            priced = self._stage(range(parts), ranks)
-            return [_Found(*priced, range(parts), ranks, None)] if priced else []
-        found = []
-        for cut in range(stages - 1, parts):
-            priced = self._stage(range(cut, parts), ranks)
-            if priced is None or left < stages - 1:
+            stage_cost = self._stage(range(blocks), ranks)
+            return [_PartialPlan(*stage_cost, range(blocks), ranks, None)] if stage_cost else []
+        candidates = []
+        for cut in range(stages - 1, blocks):
+            stage_cost = self._stage(range(cut, blocks), ranks)
+            if stage_cost is None or remaining < stages - 1:
                 continue
-            work, summed = priced
-            for before in self.best(cut, stages - 1, left):
-                channel = self._channel(cut, before.ranks, ranks)
-                one = max if self._prices.duplex else lambda *both: sum(both)
-                most = max(before.bottleneck, one(channel.forward, channel.backward), work)
-                found.append(_Found(most, max(before.gradient_sum, summed), range(cut, parts), ranks, before))
-        return _undominated(found)
+            work, all_reduce_time = stage_cost
+            for previous in self.best(cut, stages - 1, remaining):
+                channel = self._channel(cut, previous.ranks, ranks)
+                combine = max if self._costs.duplex else lambda *both: sum(both)
+                bottleneck = max(previous.bottleneck, combine(channel.forward, channel.backward), work)
+                candidates.append(
+                    _PartialPlan(
+                        bottleneck, max(previous.all_reduce_time, all_reduce_time), range(cut, blocks), ranks, previous
+                    )
+                )
+        return _pareto_front(candidates)
 
-    def _priced(self, parts: range, ranks: tuple[int, ...]) -> tuple[float, float] | None:
-        """Work and sum of a stage; None where it does not fit."""
-        if not self._prices.fits(parts, ranks):
+    def _stage_cost(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float] | None:
+        """Return a stage's compute and all-reduce seconds, or None if it does not fit."""
+        if not self._costs.fits(blocks, ranks):
             return None
-        return sum(self._prices.work(parts, ranks)), self._prices.gradient_sum(parts, ranks)
+        return sum(self._costs.compute_times(blocks, ranks)), self._costs.all_reduce_time(blocks, ranks)
 
 
-def _undominated(found: Sequence[_Found]) -> list[_Found]:
-    """Those that no other one beats in C and A; of equal ones the first."""
-    kept: list[_Found] = []
-    for one in sorted(found, key=lambda one: (one.bottleneck, one.gradient_sum)):
-        if not kept or one.gradient_sum < kept[-1].gradient_sum:
-            kept.append(one)
-    return kept
+def _pareto_front(candidates: Sequence[_PartialPlan]) -> list[_PartialPlan]:
+    """Return the candidates not dominated in bottleneck and all-reduce time. Ties keep the first."""
+    front: list[_PartialPlan] = []
+    for candidate in sorted(candidates, key=lambda candidate: (candidate.bottleneck, candidate.all_reduce_time)):
+        if not front or candidate.all_reduce_time < front[-1].all_reduce_time:
+            front.append(candidate)
+    return front
 
 
-def even_pieces(work: Sequence[float], count: int) -> tuple[int, ...]:
-    """How many parts each of `count` contiguous pieces has, so that the one with most work has least."""
+def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
+    """Return the block counts of `count` contiguous chunks that minimize the largest chunk's work."""
     if count > len(work):
         raise StrategyError(f"a model of {len(work)} part(s) cannot be cut into {count} pieces")
 
     @functools.cache
-    def best(parts: int, pieces: int) -> tuple[float, tuple[int, ...]]:
-        if pieces == 1:
-            return sum(work[:parts]), (parts,)
+    def best(blocks: int, chunks: int) -> tuple[float, tuple[int, ...]]:
+        if chunks == 1:
+            return sum(work[:blocks]), (blocks,)
         options = []
-        for cut in range(pieces - 1, parts):
-            most, sizes = best(cut, pieces - 1)
-            options.append((max(most, sum(work[cut:parts])), (*sizes, parts - cut)))
+        for cut in range(chunks - 1, blocks):
+            bottleneck, sizes = best(cut, chunks - 1)
+            options.append((max(bottleneck, sum(work[cut:blocks])), (*sizes, blocks - cut)))
         return min(options)
 
     return best(len(work), count)[1]

@@ -1,10 +1,10 @@
-"""Plans of pipelines: which parts of a chain form a stage, which workers compute it, and who has which samples.
+"""Pipeline plans, which assign blocks to stages, stages to workers and samples to replicas.
 
-A stage is a piece of the model, several with an interleaved schedule, on one worker or on several that share every
-micro-batch: replicas. As text a stage is `parts@workers`, stages stand between slashes:
+A stage holds one model chunk, or several if interleaved. Its replicas split every micro-batch. A plan is written as
+`blocks@workers` per stage, separated by slashes:
 
-    2@0/1@1+2       two parts on worker 0, then one part on workers 1 and 2
-    1.1@0/1.1@1     four parts in turn on workers 0, 1, 0, 1: two pieces per stage
+    2@0/1@1+2       two blocks on worker 0, then one block on workers 1 and 2
+    1.1@0/1.1@1     four blocks on workers 0, 1, 0, 1: two chunks per stage
 """
 
 from __future__ import annotations
@@ -13,33 +13,33 @@ import itertools
 from dataclasses import dataclass
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.buckets import even_cuts
+from geartrain.training.core.buckets import even_split_offsets
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stage:
-    """One stage of a pipeline.
+class StageAssignment:
+    """The blocks and workers of one pipeline stage.
 
     Attributes:
-        parts: how many parts of the chain each of its pieces has, in the order of the pieces.
-        ranks: the workers that compute it, ascending.
+        blocks_per_chunk: Number of blocks in each of the stage's chunks, in order.
+        ranks: Workers that run the stage, ascending.
     """
 
-    parts: tuple[int, ...]
+    blocks_per_chunk: tuple[int, ...]
     ranks: tuple[int, ...]
 
     def __str__(self) -> str:
-        return f"{'.'.join(map(str, self.parts))}@{'+'.join(map(str, self.ranks))}"
+        return f"{'.'.join(map(str, self.blocks_per_chunk))}@{'+'.join(map(str, self.ranks))}"
 
 
 @dataclass(frozen=True)
-class Plan:
-    """Partition, replication and mapping.
+class StagePlan:
+    """Assignment of a model's blocks to pipeline stages, and of the stages to workers.
 
-    Piece p of the model is the (p div N)-th piece of stage p mod N.
+    With N stages, model chunk p is chunk `p // N` of stage `p % N`.
 
     Args:
-        stages: in the order of the model; each has as many pieces.
+        stages: Stages in model order, all with the same number of chunks.
 
     Example:
         >>> plan = parse_plan("2@0/1@1+2")
@@ -47,81 +47,86 @@ class Plan:
         ((range(0, 2), range(2, 3)), 1, '2@0/1@1+2')
     """
 
-    stages: tuple[Stage, ...]
+    stages: tuple[StageAssignment, ...]
 
     def __post_init__(self) -> None:
         ranks = [rank for stage in self.stages for rank in stage.ranks]
-        if not self.stages or not all(stage.ranks and stage.parts for stage in self.stages):
+        if not self.stages or not all(stage.ranks and stage.blocks_per_chunk for stage in self.stages):
             raise StrategyError(f"a plan has stages of parts on workers, not {str(self)!r}")
         if len(set(ranks)) != len(ranks) or min(ranks) < 0:
             raise StrategyError(f"a worker computes one stage; plan {str(self)!r} names one twice")
-        if len({len(stage.parts) for stage in self.stages}) > 1 or min(min(stage.parts) for stage in self.stages) < 1:
+        if (
+            len({len(stage.blocks_per_chunk) for stage in self.stages}) > 1
+            or min(min(stage.blocks_per_chunk) for stage in self.stages) < 1
+        ):
             raise StrategyError(f"every stage has as many pieces, each of a part or more; plan {str(self)!r} has not")
 
     def __str__(self) -> str:
         return "/".join(map(str, self.stages))
 
     @property
-    def num_pieces(self) -> int:
-        return len(self.stages) * len(self.stages[0].parts)
+    def num_chunks(self) -> int:
+        return len(self.stages) * len(self.stages[0].blocks_per_chunk)
 
     @property
-    def num_parts(self) -> int:
-        return sum(sum(stage.parts) for stage in self.stages)
+    def num_blocks(self) -> int:
+        return sum(sum(stage.blocks_per_chunk) for stage in self.stages)
 
     @property
-    def pieces(self) -> tuple[range, ...]:
-        """The parts of each piece, in the order of the model."""
-        chunks = range(len(self.stages[0].parts))
-        sizes = [stage.parts[chunk] for chunk in chunks for stage in self.stages]
-        cuts = list(itertools.accumulate(sizes, initial=0))
-        return tuple(range(begin, end) for begin, end in itertools.pairwise(cuts))
+    def chunks(self) -> tuple[range, ...]:
+        """The block indices of each chunk, in model order."""
+        chunks = range(len(self.stages[0].blocks_per_chunk))
+        sizes = [stage.blocks_per_chunk[chunk] for chunk in chunks for stage in self.stages]
+        offsets = list(itertools.accumulate(sizes, initial=0))
+        return tuple(range(begin, end) for begin, end in itertools.pairwise(offsets))
 
-    def ranks_of(self, piece: int) -> tuple[int, ...]:
-        """The workers that compute a piece."""
-        return self.stages[piece % len(self.stages)].ranks
+    def ranks_of(self, chunk: int) -> tuple[int, ...]:
+        """Return the workers that run `chunk`."""
+        return self.stages[chunk % len(self.stages)].ranks
 
     def stage_of(self, rank: int) -> int | None:
-        """The stage of a worker; None where it has none."""
+        """Return the stage of `rank`, or None if it is idle."""
         return next((index for index, stage in enumerate(self.stages) if rank in stage.ranks), None)
 
-    def idle(self, num_workers: int) -> tuple[int, ...]:
+    def idle_ranks(self, num_workers: int) -> tuple[int, ...]:
         """The workers that have no stage."""
         return tuple(rank for rank in range(num_workers) if self.stage_of(rank) is None)
 
 
-def parse_plan(text: str) -> Plan:
-    """The plan that a text stands for."""
+def parse_plan(text: str) -> StagePlan:
+    """Parse a plan such as `2@0/1@1+2`. Raise `StrategyError` if it is invalid."""
     try:
         stages = []
         for item in text.split("/"):
-            parts, at, ranks = item.partition("@")
+            blocks, at, ranks = item.partition("@")
             if not at:
                 raise ValueError
-            stages.append(Stage(parts=_numbers(parts, "."), ranks=tuple(sorted(_numbers(ranks, "+")))))
+            stages.append(
+                StageAssignment(blocks_per_chunk=_parse_ints(blocks, "."), ranks=tuple(sorted(_parse_ints(ranks, "+"))))
+            )
     except ValueError:
         raise StrategyError(
             f"{text!r} is not a plan; write parts@workers for each stage, with slashes between them, like 2@0/1@1+2"
         ) from None
-    return Plan(tuple(stages))
+    return StagePlan(tuple(stages))
 
 
-def _numbers(text: str, separator: str) -> tuple[int, ...]:
+def _parse_ints(text: str, separator: str) -> tuple[int, ...]:
     return tuple(int(item) for item in text.split(separator))
 
 
-def shares(samples: int, count: int) -> tuple[range, ...]:
-    """Samples 0, 1, ... dealt in stretches; the first `samples % count` get one more."""
-    return tuple(range(begin, end) for begin, end in itertools.pairwise(even_cuts(samples, count)))
+def split_sample_ranges(samples: int, count: int) -> tuple[range, ...]:
+    """Split `range(samples)` into `count` ranges. The first `samples % count` get one extra sample."""
+    return tuple(range(begin, end) for begin, end in itertools.pairwise(even_split_offsets(samples, count)))
 
 
 @dataclass(frozen=True)
-class Delivery:
-    """Samples of a micro-batch that one replica hands to one of the next piece.
+class SampleTransfer:
+    """A range of a micro-batch that one replica sends to a replica of the next chunk.
 
     Attributes:
-        sender, receiver: places among the replicas of their stages.
-        begin, end: the samples, counted in the micro-batch.
+        sender, receiver: Replica indices within their stages.
+        begin, end: Sample range within the micro-batch.
     """
 
     sender: int
@@ -134,12 +139,12 @@ class Delivery:
         return self.end - self.begin
 
 
-def deliveries(samples: int, senders: int, receivers: int) -> tuple[Delivery, ...]:
-    """Who hands which samples of a micro-batch to whom, where replicas on both sides share it in stretches."""
-    found = []
-    for j, given in enumerate(shares(samples, senders)):
-        for k, taken in enumerate(shares(samples, receivers)):
-            begin, end = max(given.start, taken.start), min(given.stop, taken.stop)
+def plan_transfers(samples: int, senders: int, receivers: int) -> tuple[SampleTransfer, ...]:
+    """Return the transfers that redistribute a micro-batch from `senders` to `receivers` replicas."""
+    transfers = []
+    for j, sender_range in enumerate(split_sample_ranges(samples, senders)):
+        for k, receiver_range in enumerate(split_sample_ranges(samples, receivers)):
+            begin, end = max(sender_range.start, receiver_range.start), min(sender_range.stop, receiver_range.stop)
             if begin < end:
-                found.append(Delivery(j, k, begin, end))
-    return tuple(found)
+                transfers.append(SampleTransfer(j, k, begin, end))
+    return tuple(transfers)

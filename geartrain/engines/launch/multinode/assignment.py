@@ -1,17 +1,17 @@
-"""Which rank runs in which slot, and on which device."""
+"""Assignment of ranks to launcher slots and CUDA devices."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.engines.launch.hosts import Place, own_devices
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.engines.launch.hosts import HostInfo, assign_exclusive_devices
+from geartrain.perf.cluster.placement import ServicePlacement
 
 
 @dataclass(frozen=True)
-class Assignment:
-    """Of each rank, workers first.
+class RankAssignment:
+    """The slot, node and device of each rank, with workers first.
 
     Attributes:
         slots: the slot that starts it.
@@ -24,38 +24,44 @@ class Assignment:
     devices: tuple[int | None, ...]
 
 
-def assign(
-    num_workers: int, services: Sequence[ServicePlace], machines: Sequence[int], places: Sequence[Place]
-) -> Assignment:
-    """Workers take slots in order, and share them evenly where there are more workers.
+def assign_ranks(
+    num_workers: int, services: Sequence[ServicePlacement], machines: Sequence[int], host_infos: Sequence[HostInfo]
+) -> RankAssignment:
+    """Assign workers to slots in order, sharing slots evenly if there are more workers.
 
-    A service goes beside its worker if it wants to; otherwise to a machine without workers, else to a slot without one,
-    else where it has the fewest neighbours.
+    A colocated service takes its worker's slot. Other services prefer a node without workers, then the slot with the
+    fewest ranks.
 
     Args:
-        machines, places: of each slot.
+        machines, host_infos: Node index and host information of each slot.
     """
     num_slots = len(machines)
     slots = [rank if num_workers <= num_slots else rank * num_slots // num_workers for rank in range(num_workers)]
-    working = {machines[slot] for slot in slots}
+    worker_nodes = {machines[slot] for slot in slots}
     for service in services:
-        if service.beside is not None:
-            slots.append(slots[service.beside])
+        if service.colocated_with is not None:
+            slots.append(slots[service.colocated_with])
         else:
-            slots.append(min(range(num_slots), key=lambda slot: (machines[slot] in working, slots.count(slot), slot)))
-    there = tuple(machines[slot] for slot in slots)
-    return Assignment(tuple(slots), there, devices_of(num_workers, there, [places[slot].devices for slot in slots]))
+            slots.append(
+                min(range(num_slots), key=lambda slot: (machines[slot] in worker_nodes, slots.count(slot), slot))
+            )
+    rank_nodes = tuple(machines[slot] for slot in slots)
+    return RankAssignment(
+        tuple(slots), rank_nodes, assign_devices(num_workers, rank_nodes, [host_infos[slot].devices for slot in slots])
+    )
 
 
-def devices_of(num_workers: int, machines: Sequence[int], seen: Sequence[Sequence[str]]) -> tuple[int | None, ...]:
-    """A CUDA device for every rank; where there are too few, for workers only; where these lack some, for none.
+def assign_devices(
+    num_workers: int, machines: Sequence[int], visible: Sequence[Sequence[str]]
+) -> tuple[int | None, ...]:
+    """Assign a CUDA device to every rank or, if too few exist, to the workers only, or else to none.
 
-    Two ranks never share one: NCCL refuses that.
+    Ranks never share a device, because NCCL rejects that.
 
     Args:
-        machines, seen: of each rank, its machine and the ids of the devices that it sees.
+        machines, visible: Node index and visible device IDs of each rank.
     """
-    devices = own_devices(machines, seen)
+    devices = assign_exclusive_devices(machines, visible)
     if None in devices:
         devices = (*devices[:num_workers], *(None for _ in devices[num_workers:]))
     return devices if None not in devices[:num_workers] else (None,) * len(devices)

@@ -1,4 +1,4 @@
-"""One command over all processes of a launch: the first does it, the others lend it their places."""
+"""Runs a command in the first process of a launch, with all processes hosting its ranks."""
 
 from __future__ import annotations
 
@@ -17,126 +17,136 @@ from multiprocessing.connection import Connection, answer_challenge, deliver_cha
 from typing import TypeVar
 
 from geartrain.common.errors import RunError
-from geartrain.engines.launch.environment import launched
-from geartrain.engines.launch.hosts import Together, listen_where_needed, meet
-from geartrain.engines.launch.loopback import HOST, INTERFACES
+from geartrain.engines.launch.environment import detect_launcher
+from geartrain.engines.launch.hosts import LaunchTopology, configure_interfaces, join_launch
+from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV
 from geartrain.engines.launch.multinode.coordinator import Coordinator
-from geartrain.engines.launch.multinode.messages import Result
-from geartrain.engines.launch.multinode.slot import Slot
-from geartrain.engines.launch.rank_process import STARTED
+from geartrain.engines.launch.multinode.messages import CommandResult
+from geartrain.engines.launch.multinode.slot import LauncherSlot
+from geartrain.engines.launch.rank_process import IN_RANK_ENV
 
 T = TypeVar("T")
 
 _KEY = "geartrain/command"
-_PATIENCE = 60.0  # seconds in which processes that have just met connect to the first one; chosen
-_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}  # half a minute; chosen
-_numbers = itertools.count()  # all processes give the same commands in the same order
+_CONNECT_TIMEOUT = 60.0  # Seconds to connect to the coordinator after rendezvous; chosen.
+_KEEPALIVE_OPTIONS = {
+    "TCP_KEEPIDLE": 10,
+    "TCP_KEEPINTVL": 5,
+    "TCP_KEEPCNT": 4,
+    "TCP_USER_TIMEOUT": 30_000,
+}  # half a minute; chosen
+_command_ids = itertools.count()  # all processes give the same commands in the same order
 
 
 @dataclass
-class _Here:
+class _CommandState:
     coordinator: Coordinator | None = None
 
 
-_here = _Here()
+_state = _CommandState()
 
 
-def coordinator() -> Coordinator | None:
-    """What starts ranks in all processes of the launch, while `everywhere` runs; else None: they are started here."""
-    return _here.coordinator
+def current_coordinator() -> Coordinator | None:
+    """Return the coordinator during `run_across_launch`, or None if ranks start locally."""
+    return _state.coordinator
 
 
-def launched_with_others() -> bool:
-    """Whether a launcher started this process with others, and no run of ours is what it belongs to."""
-    found = launched()
-    return found is not None and found.size > 1 and STARTED not in os.environ
+def is_multiprocess_launch() -> bool:
+    """Return whether an external launcher, and not a geartrain run, started this process with others."""
+    launch_env = detect_launcher()
+    return launch_env is not None and launch_env.size > 1 and IN_RANK_ENV not in os.environ
 
 
-def everywhere(do: Callable[[], T]) -> T:
-    """Let the first process of a launch do something with ranks in all of its processes; all get what it returns.
+def run_across_launch(command: Callable[[], T]) -> T:
+    """Run `command` in the first process, with ranks in all processes, and return its result on all.
 
-    All processes call it. Alone, it is `do()`. RunError, on the others, when the first one has failed.
+    Every process must call this. Without a multi-process launch it just calls `command`.
+
+    Raises:
+        RunError: In the other processes, if the first one fails.
     """
-    found = launched()
-    if found is None or not launched_with_others() or _here.coordinator is not None:
-        return do()
-    store, together = meet(found)
-    listen_where_needed(together)
-    key = f"{_KEY}/{next(_numbers)}"
-    if found.rank:
-        connection = _connect(together, *json.loads(store.get(key)))
-        result = Slot(connection, together.places[found.rank].name, _environ(together)).serve()
+    launch_env = detect_launcher()
+    if launch_env is None or not is_multiprocess_launch() or _state.coordinator is not None:
+        return command()
+    store, topology = join_launch(launch_env)
+    configure_interfaces(topology)
+    key = f"{_KEY}/{next(_command_ids)}"
+    if launch_env.rank:
+        connection = _connect(topology, *json.loads(store.get(key)))
+        result = LauncherSlot(connection, topology.host_infos[launch_env.rank].name, _rank_environ(topology)).serve()
         if result.error is not None:
             raise RunError(result.error)
         value: T = result.value
         return value
-    print(f"geartrain: {together}", file=sys.stderr)
-    with _leading(together, lambda port, secret: store.set(key, json.dumps([port, secret]))) as leader:
+    print(f"geartrain: {topology}", file=sys.stderr)
+    with _coordinating(topology, lambda port, secret: store.set(key, json.dumps([port, secret]))) as leader:
         try:
-            value = do()
+            value = command()
         except BaseException as error:
-            leader.finish(Result(error=f"the first process of the launch ended with {type(error).__name__}: {error}"))
+            leader.finish(
+                CommandResult(error=f"the first process of the launch ended with {type(error).__name__}: {error}")
+            )
             raise
-        leader.finish(Result(value))
+        leader.finish(CommandResult(value))
         return value
 
 
 @contextmanager
-def _leading(together: Together, tell: Callable[[int, str], None]) -> Iterator[Coordinator]:
-    """The coordinator, once all slots are connected; this process's own slot is a thread."""
-    ours, own = Pipe()
-    slot = Slot(own, together.places[0].name, _environ(together))
+def _coordinating(topology: LaunchTopology, publish: Callable[[int, str], None]) -> Iterator[Coordinator]:
+    """Yield the coordinator once all slots are connected. The local slot runs in a thread."""
+    coordinator_end, slot_end = Pipe()
+    slot = LauncherSlot(slot_end, topology.host_infos[0].name, _rank_environ(topology))
     thread = threading.Thread(target=slot.serve, name="slot", daemon=True)
     thread.start()
-    _here.coordinator = Coordinator(together, [ours, *_accept(together, tell)])
+    _state.coordinator = Coordinator(topology, [coordinator_end, *_accept(topology, publish)])
     try:
-        yield _here.coordinator
+        yield _state.coordinator
     finally:
-        _here.coordinator = None
+        _state.coordinator = None
         thread.join()
 
 
-def _environ(together: Together) -> dict[str, str]:
-    """Of ranks: on one machine nothing listens where others reach it."""
-    return {**os.environ, **(INTERFACES if together.num_machines == 1 else {})}
+def _rank_environ(topology: LaunchTopology) -> dict[str, str]:
+    """Return the environment for ranks, restricted to loopback on a single node."""
+    return {**os.environ, **(LOOPBACK_ENV if topology.num_machines == 1 else {})}
 
 
-def _accept(together: Together, tell: Callable[[int, str], None]) -> list[Connection]:
-    """A connection to each other process, in their order.
+def _accept(topology: LaunchTopology, publish: Callable[[int, str], None]) -> list[Connection]:
+    """Accept a connection from each other process and return them in rank order.
 
-    What comes over them is unpickled, so each must know a secret, which is in the store of the launch.
+    Messages are unpickled, so peers must authenticate with a secret from the launch's store.
     """
-    secret, found = secrets.token_hex(32), dict[int, Connection]()
-    address = HOST if together.num_machines == 1 else ""
-    with socket.create_server((address, 0), backlog=together.launched.size) as server:
-        server.settimeout(_PATIENCE)
-        tell(server.getsockname()[1], secret)
-        while len(found) < together.launched.size - 1:
-            end, _ = server.accept()
-            connection = _lasting(end)
+    secret, connections = secrets.token_hex(32), dict[int, Connection]()
+    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else ""
+    with socket.create_server((address, 0), backlog=topology.env.size) as server:
+        server.settimeout(_CONNECT_TIMEOUT)
+        publish(server.getsockname()[1], secret)
+        while len(connections) < topology.env.size - 1:
+            sock, _ = server.accept()
+            connection = _keepalive_connection(sock)
             try:
                 deliver_challenge(connection, secret.encode())
                 answer_challenge(connection, secret.encode())
-                found[int(connection.recv_bytes(16))] = connection
+                connections[int(connection.recv_bytes(16))] = connection
             except Exception:
-                connection.close()  # somebody else
-    return [found[rank] for rank in sorted(found)]
+                connection.close()  # Authentication failed.
+    return [connections[rank] for rank in sorted(connections)]
 
 
-def _lasting(end: socket.socket) -> Connection:
-    """A connection that may be silent for long, and that breaks when the other machine is gone."""
-    end.settimeout(None)
-    end.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in _ALIVE.items():
+def _keepalive_connection(sock: socket.socket) -> Connection:
+    """Wrap `sock` in a connection with no timeout that detects a dead peer through TCP keepalive."""
+    sock.settimeout(None)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE_OPTIONS.items():
         if hasattr(socket, option):
-            end.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-    return Connection(end.detach())
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    return Connection(sock.detach())
 
 
-def _connect(together: Together, port: int, secret: str) -> Connection:
-    address = HOST if together.num_machines == 1 else together.launched.address
-    connection = _lasting(socket.create_connection((address, port), timeout=_PATIENCE))
+def _connect(topology: LaunchTopology, port: int, secret: str) -> Connection:
+    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
+    connection = _keepalive_connection(socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT))
     answer_challenge(connection, secret.encode())
     deliver_challenge(connection, secret.encode())
-    connection.send_bytes(str(together.launched.rank).encode())
+    connection.send_bytes(str(topology.env.rank).encode())
     return connection

@@ -1,4 +1,4 @@
-"""`Coordinator`: the first process of a launch, which has ranks started in all slots, its own among them."""
+"""The coordinator, which runs in a launch's first process and starts ranks in all slots."""
 
 from __future__ import annotations
 
@@ -19,108 +19,108 @@ from typing import Any
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from geartrain.common.errors import RunError
-from geartrain.engines.launch.hosts import Together
-from geartrain.engines.launch.loopback import HOST, listening_store
-from geartrain.engines.launch.multinode.assignment import Assignment, assign
+from geartrain.engines.launch.hosts import LaunchTopology
+from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
+from geartrain.engines.launch.multinode.assignment import RankAssignment, assign_ranks
 from geartrain.engines.launch.multinode.messages import (
-    AskClock,
-    Clock,
-    Ended,
-    Finish,
-    Left,
-    Printed,
-    Result,
-    Send,
-    Start,
+    ClockReply,
+    ClockRequest,
+    CommandResult,
+    FinishCommand,
+    RankExited,
+    RankOutput,
+    RankUpdate,
+    SignalRank,
+    StartRank,
 )
-from geartrain.engines.launch.rank_process import CLOCK, Job, write_step
-from geartrain.engines.launch.watchdog.heartbeat import Beat, BeatFile
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.engines.launch.rank_process import CLOCK_FILE, RankJob, write_step
+from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile
+from geartrain.perf.cluster.placement import ServicePlacement
 
-_ASKS = 5  # how often a clock is read to know how far it is ahead; the quickest answer counts; chosen
-_SAME_CLOCK = 0.01  # seconds by which clocks of one kernel may seem to differ when processes wait for a core; chosen
-_LOST = -9  # status of a rank whose slot is gone; as if killed
+_CLOCK_SAMPLES = 5  # Round trips per offset estimate, of which the fastest is used; chosen.
+_CLOCK_TOLERANCE = 0.01  # Apparent offset in seconds that scheduling delays can cause on one host; chosen.
+_LOST_EXIT_CODE = -9  # status of a rank whose slot is gone; as if killed
 
 
 class Coordinator:
-    """Gives orders to slots.
+    """Directs the slots of a multi-process launch.
 
     Args:
-        together: the processes of the launch.
-        connections: one to each, in their order.
+        topology: The processes of the launch.
+        connections: One connection per process, in rank order.
     """
 
-    def __init__(self, together: Together, connections: Sequence[Connection]) -> None:
-        self.together = together
-        self._slots = [_Line(self, connection) for connection in connections]
+    def __init__(self, topology: LaunchTopology, connections: Sequence[Connection]) -> None:
+        self.topology = topology
+        self._slots = [_SlotConnection(self, connection) for connection in connections]
 
-    def assign(self, num_workers: int, services: Sequence[ServicePlace]) -> Assignment:
-        """See `assign`."""
-        return assign(num_workers, services, self.together.machines, self.together.places)
+    def assign(self, num_workers: int, services: Sequence[ServicePlacement]) -> RankAssignment:
+        """Assign workers and services to slots and devices."""
+        return assign_ranks(num_workers, services, self.topology.machines, self.topology.host_infos)
 
-    def hosts(self, assignment: Assignment) -> SlotHosts:
-        """Where the ranks of a run are started."""
-        return SlotHosts(self.together, self._slots, assignment)
+    def hosts(self, assignment: RankAssignment) -> SlotHosts:
+        """Return the host backend that starts ranks according to `assignment`."""
+        return SlotHosts(self.topology, self._slots, assignment)
 
-    def finish(self, result: Result) -> None:
+    def finish(self, result: CommandResult) -> None:
         """Tell all slots that the command has ended."""
         try:
             data = pickle.dumps(result)
         except Exception as error:
-            data = pickle.dumps(Result(error=f"its result cannot be sent to other processes: {error}"))
+            data = pickle.dumps(CommandResult(error=f"its result cannot be sent to other processes: {error}"))
         for slot in self._slots:
-            slot.say(Finish(data))
+            slot.send_message(FinishCommand(data))
 
 
-class _Line:
+class _SlotConnection:
     """The coordinator's end of the connection to a slot."""
 
     def __init__(self, coordinator: Coordinator, connection: Connection) -> None:
-        self._connection, self._sending = connection, threading.Lock()
+        self._connection, self._send_lock = connection, threading.Lock()
         self._clocks: queue.SimpleQueue[float | None] = queue.SimpleQueue()
         self.processes: dict[int, RemoteProcess] = {}
         self.lost = False
         threading.Thread(target=self._listen, name="slot", daemon=True).start()
 
-    def say(self, message: Any) -> None:
-        """May be called by any thread; a slot that is gone has lost its ranks, which is seen there."""
-        with self._sending, suppress(OSError):
+    def send_message(self, message: Any) -> None:
+        """Send `message` from any thread. A dead slot is ignored here and reported by the listener."""
+        with self._send_lock, suppress(OSError):
             self._connection.send(message)
 
-    def ahead(self) -> float:
+    def measure_clock_offset(self) -> float:
         """Seconds by which the slot's monotonic clock is ahead of this process's."""
-        found = []
-        for _ in range(_ASKS):
+        samples = []
+        for _ in range(_CLOCK_SAMPLES):
             begin = time.monotonic()
-            self.say(AskClock())
-            there = None if self.lost else self._clocks.get()
-            if there is None:
+            self.send_message(ClockRequest())
+            remote_time = None if self.lost else self._clocks.get()
+            if remote_time is None:
                 return 0.0
             end = time.monotonic()
-            found.append((end - begin, there - (begin + end) / 2))
-        ahead = min(found)[1]
-        return 0.0 if abs(ahead) < _SAME_CLOCK else ahead
+            samples.append((end - begin, remote_time - (begin + end) / 2))
+        clock_offset = min(samples)[1]
+        return 0.0 if abs(clock_offset) < _CLOCK_TOLERANCE else clock_offset
 
     def _listen(self) -> None:
         try:
             while True:
-                self._take(self._connection.recv())
+                self._handle_message(self._connection.recv())
         except (EOFError, OSError):
             self.lost = True
             self._clocks.put(None)
             for process in self.processes.values():
-                process.has_ended(_LOST)
+                process.mark_exited(_LOST_EXIT_CODE)
 
-    def _take(self, message: Any) -> None:
+    def _handle_message(self, message: Any) -> None:
         match message:
-            case Clock():
+            case ClockReply():
                 self._clocks.put(message.seconds)
-            case Printed():
+            case RankOutput():
                 _print(message.stream, message.data)
-            case Left():
-                self.processes[message.process].take(message)
-            case Ended():
-                self.processes[message.process].has_ended(message.status)
+            case RankUpdate():
+                self.processes[message.process].apply_update(message)
+            case RankExited():
+                self.processes[message.process].mark_exited(message.status)
 
 
 def _print(stream: int, data: bytes) -> None:
@@ -129,38 +129,38 @@ def _print(stream: int, data: bytes) -> None:
 
 
 class RemoteProcess:
-    """A rank's process in a slot; see `geartrain.engines.launch.supervisor.Process`.
+    """Handle for a rank's process in a slot. Implements `ProcessHandle`.
 
     Args:
-        line: to its slot.
-        folder: of the run, where its files are to appear.
-        ahead: seconds by which its clock is ahead.
+        connection: Connection to the slot.
+        folder: Local run folder that mirrors the rank's files.
+        clock_offset: Seconds by which the slot's clock is ahead.
     """
 
     _numbers = itertools.count()
 
-    def __init__(self, line: _Line, rank: int, folder: str, ahead: float) -> None:
-        self.number = next(self._numbers)
-        self._line, self._rank, self._folder, self._ahead = line, rank, Path(folder), ahead
+    def __init__(self, connection: _SlotConnection, rank: int, folder: str, clock_offset: float) -> None:
+        self.process_id = next(self._numbers)
+        self._connection, self._rank, self._folder, self._clock_offset = connection, rank, Path(folder), clock_offset
         self.sentinel, self._write = os.pipe()
         self._ended = threading.Event()
         self.exitcode: int | None = None
 
-    def take(self, left: Left) -> None:
-        """Put what the rank has left into the run's folder."""
+    def apply_update(self, update: RankUpdate) -> None:
+        """Write the rank's new files, step and heartbeat to the local run folder."""
         if not self._folder.exists():
-            return  # of a run that was broken off
-        for name, data in left.files.items():
-            part = self._folder / f".{name}-{self._rank}"
-            part.write_bytes(data)
-            part.rename(self._folder / name)
-        write_step(str(self._folder), self._rank, left.step)
-        if left.beat is not None:
-            beats = BeatFile(str(self._folder), self._rank)
-            beats.write(replace(left.beat, when=left.beat.when - self._ahead))
+            return  # The run was aborted.
+        for name, data in update.files.items():
+            temp_path = self._folder / f".{name}-{self._rank}"
+            temp_path.write_bytes(data)
+            temp_path.rename(self._folder / name)
+        write_step(str(self._folder), self._rank, update.step)
+        if update.beat is not None:
+            beats = HeartbeatFile(str(self._folder), self._rank)
+            beats.write(replace(update.beat, timestamp=update.beat.timestamp - self._clock_offset))
             beats.close()
 
-    def has_ended(self, status: int) -> None:
+    def mark_exited(self, status: int) -> None:
         if not self._ended.is_set():
             self.exitcode = status
             self._ended.set()
@@ -173,54 +173,56 @@ class RemoteProcess:
         self._ended.wait(timeout)
 
     def terminate(self) -> None:
-        self.send(15)
+        self.send_signal(15)
 
     def kill(self) -> None:
-        self.send(9)
+        self.send_signal(9)
 
-    def send(self, number: int) -> None:
-        """A signal."""
+    def send_signal(self, signum: int) -> None:
+        """Send a signal to the process if it is alive."""
         if self.is_alive():
-            self._line.say(Send(self.number, number))
+            self._connection.send_message(SignalRank(self.process_id, signum))
 
     def __del__(self) -> None:
         os.close(self.sentinel)
 
 
 class SlotHosts:
-    """The ranks of one run in slots; see `geartrain.engines.launch.supervisor.Hosts`."""
+    """`HostBackend` that starts a run's ranks in launcher slots."""
 
-    def __init__(self, together: Together, slots: Sequence[_Line], assignment: Assignment) -> None:
-        self._together, self._slots, self._assignment = together, slots, assignment
-        self.address = HOST if together.num_machines == 1 else together.launched.address
-        self._ahead = {slot: slots[slot].ahead() for slot in sorted(set(assignment.slots))}
+    def __init__(self, topology: LaunchTopology, slots: Sequence[_SlotConnection], assignment: RankAssignment) -> None:
+        self._topology, self._slots, self._assignment = topology, slots, assignment
+        self.address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
+        self._clock_offsets = {slot: slots[slot].measure_clock_offset() for slot in sorted(set(assignment.slots))}
         self._ranks: dict[int, RemoteProcess] = {}
 
     def store(self) -> Any:
-        if self._together.num_machines == 1:
-            return listening_store()
+        if self._topology.num_machines == 1:
+            return create_server_store()
         return TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
 
-    def machines(self, job: Job) -> tuple[int, ...]:
+    def machines(self, job: RankJob) -> tuple[int, ...]:
         return self._assignment.machines
 
     def clean(self) -> None:
-        """Slots do so as soon as a rank has ended."""
+        """Do nothing: each slot cleans up as soon as a rank exits."""
 
-    def start(self, job: Job, rank: int, told: dict[str, str], prefix_output: bool) -> RemoteProcess:
+    def start(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> RemoteProcess:
         slot = self._assignment.slots[rank]
-        line, ahead = self._slots[slot], self._ahead[slot]
-        if line.lost:
-            raise RunError(f"process {slot} of the launch, on {self._together.places[slot].name}, has ended", rank=rank)
-        clock = Path(job.folder, CLOCK)
+        connection, clock_offset = self._slots[slot], self._clock_offsets[slot]
+        if connection.lost:
+            raise RunError(
+                f"process {slot} of the launch, on {self._topology.host_infos[slot].name}, has ended", rank=rank
+            )
+        clock = Path(job.folder, CLOCK_FILE)
         origin = float(clock.read_text()) if clock.exists() else job.origin
-        process = self._ranks[rank] = RemoteProcess(line, rank, job.folder, ahead)
-        line.processes[process.number] = process
+        process = self._ranks[rank] = RemoteProcess(connection, rank, job.folder, clock_offset)
+        connection.processes[process.process_id] = process
         prefix = f"[{rank}] " if prefix_output else ""
-        job = replace(job, origin=origin + ahead, ahead=ahead, environ={})
-        line.say(Start(process.number, rank, job, told, prefix))
+        job = replace(job, origin=origin + clock_offset, clock_offset=clock_offset, environ={})
+        connection.send_message(StartRank(process.process_id, rank, job, rank_env, prefix))
         return process
 
-    def send(self, rank: int, beat: Beat, number: int) -> None:
-        """See `Watchdog`."""
-        self._ranks[rank].send(number)
+    def send(self, rank: int, beat: Heartbeat, signum: int) -> None:
+        """Send a signal to a rank on behalf of the watchdog."""
+        self._ranks[rank].send_signal(signum)

@@ -1,4 +1,4 @@
-"""What the coordinator and the slots say to each other."""
+"""Messages between the coordinator and the slots."""
 
 from __future__ import annotations
 
@@ -6,51 +6,51 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from geartrain.engines.launch.rank_process import Job
-from geartrain.engines.launch.watchdog.heartbeat import Beat
+from geartrain.engines.launch.rank_process import RankJob
+from geartrain.engines.launch.watchdog.heartbeat import Heartbeat
 
 # --- to a slot ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Start:
-    """Start a rank's process, which gets a number that no other has.
+class StartRank:
+    """Request to start a rank under the unique ID `process`.
 
     Attributes:
-        told: the variables that torchrun would set.
-        prefix: stands before each line that it prints.
+        rank_env: The environment variables that torchrun would set.
+        prefix: Prefix for each line of output.
     """
 
     process: int
     rank: int
-    job: Job
-    told: Mapping[str, str]
+    job: RankJob
+    rank_env: Mapping[str, str]
     prefix: str
 
 
 @dataclass(frozen=True)
-class Send:
+class SignalRank:
     """Send a signal to a process."""
 
     process: int
-    number: int
+    signum: int
 
 
 @dataclass(frozen=True)
-class AskClock:
-    """Say what the monotonic clock shows."""
+class ClockRequest:
+    """Request for a slot's monotonic clock reading."""
 
 
 @dataclass(frozen=True)
-class Finish:
-    """The command has ended; `result` is a pickled `Result`."""
+class FinishCommand:
+    """Notice that the command has ended. `result` is a pickled `CommandResult`."""
 
     result: bytes
 
 
 @dataclass(frozen=True)
-class Result:
-    """What the command returned, or the error that it raised, in words."""
+class CommandResult:
+    """The command's return value or error message."""
 
     value: Any = None
     error: str | None = None
@@ -60,14 +60,14 @@ class Result:
 
 
 @dataclass(frozen=True)
-class Clock:
-    """What a slot's monotonic clock shows."""
+class ClockReply:
+    """A slot's monotonic clock reading."""
 
     seconds: float
 
 
 @dataclass(frozen=True)
-class Printed:
+class RankOutput:
     """Bytes that a rank wrote to its standard output (1) or error (2)."""
 
     stream: int
@@ -75,18 +75,18 @@ class Printed:
 
 
 @dataclass(frozen=True)
-class Left:
-    """What a rank has left in its folder since the last time."""
+class RankUpdate:
+    """A rank's current step and heartbeat, and the files changed since the last update."""
 
     process: int
     step: int
-    beat: Beat | None
+    beat: Heartbeat | None
     files: Mapping[str, bytes] = field(repr=False)
 
 
 @dataclass(frozen=True)
-class Ended:
-    """A process has ended, and all that it left was handed on."""
+class RankExited:
+    """Notice that a rank has exited and all its files have been forwarded."""
 
     process: int
     status: int

@@ -1,7 +1,8 @@
-"""Finds real runs in which no rank makes progress any more, says which rank is the cause, and ends them.
+"""Detects hung runs, identifies the rank responsible and aborts them.
 
-heartbeat      each rank writes twice a second what its main thread does, as `geartrain.engines.launch.watchdog.liveness` judges it
-connections    bytes that a rank's sockets have moved
-watchdog       the parent's side: reads the heartbeats and decides
-verdict        names the rank to blame, and says for each rank what it does
+heartbeat      each rank reports its main thread's state twice a second
+liveness       decides whether a thread is making progress
+connections    byte counts of a rank's sockets
+watchdog       reads the heartbeats in the parent and decides when to abort
+verdict        picks the rank to blame and describes every rank's state
 """

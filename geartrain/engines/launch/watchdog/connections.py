@@ -1,6 +1,6 @@
-"""How many bytes each TCP connection of this process has moved, as the kernel counts them.
+"""Kernel byte counts of this process's TCP connections.
 
-A transfer over a slow wire is one call that lasts for minutes. That its bytes arrive is the only sign of its health.
+A transfer over a slow link can block in one call for minutes, and these counts are its only sign of progress.
 """
 
 from __future__ import annotations
@@ -17,42 +17,42 @@ _FAMILIES = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(20, 24)}
 """Where the last four bytes of the address are: all of an IPv4 address, also of one that is written as IPv6."""
 
 
-def moved() -> dict[str, int]:
-    """Connection, as "end>other end" -> bytes that it has sent and received."""
-    found = {}
-    for name in _descriptors():
-        ends = [_end(name, which) for which in ("getsockname", "getpeername")]
+def bytes_by_connection() -> dict[str, int]:
+    """Return the bytes sent plus received on each TCP connection, keyed by "local>peer"."""
+    byte_counts = {}
+    for fd in _socket_fds():
+        ends = [_endpoint(fd, libc_function) for libc_function in ("getsockname", "getpeername")]
         info = ctypes.create_string_buffer(_OFFSET + _BYTES.size)
         size = ctypes.c_uint32(len(info))
-        if None in ends or _libc.getsockopt(name, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)):
+        if None in ends or _libc.getsockopt(fd, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)):
             continue
         if size.value == len(info):
-            found[f"{ends[0]}>{ends[1]}"] = sum(_BYTES.unpack_from(info, _OFFSET))
-    return found
+            byte_counts[f"{ends[0]}>{ends[1]}"] = sum(_BYTES.unpack_from(info, _OFFSET))
+    return byte_counts
 
 
-def reverse(connection: str) -> str:
-    """The same connection as its other end names it."""
+def reverse_connection(connection: str) -> str:
+    """Return the key of the same connection as seen from its peer."""
     end, _, other = connection.partition(">")
     return f"{other}>{end}"
 
 
-def _descriptors() -> list[int]:
-    found = []
+def _socket_fds() -> list[int]:
+    fds = []
     for name in os.listdir("/proc/self/fd") if os.path.isdir("/proc/self/fd") else ():
         try:
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
-                found.append(int(name))
+                fds.append(int(name))
         except OSError:
             continue  # closed meanwhile
-    return found
+    return fds
 
 
-def _end(descriptor: int, which: str) -> str | None:
-    """Address and port of one end, as text. Not by Python's `socket`, which may change how the connection blocks."""
+def _endpoint(descriptor: int, libc_function: str) -> str | None:
+    """Return an endpoint's address and port via libc, as Python's `socket` may change blocking mode."""
     data = ctypes.create_string_buffer(128)
     size = ctypes.c_uint32(len(data))
-    if getattr(_libc, which)(descriptor, data, ctypes.byref(size)):
+    if getattr(_libc, libc_function)(descriptor, data, ctypes.byref(size)):
         return None
     family, port = struct.unpack_from("=H", data)[0], struct.unpack_from("!H", data, 2)[0]
     return f"{data.raw[_FAMILIES[family]].hex()}:{port}" if family in _FAMILIES else None

@@ -1,7 +1,7 @@
-"""A rank's heartbeat: twice a second a thread writes to a file what the rank's main thread does.
+"""Rank heartbeats: a thread writes the main thread's state to a file twice a second.
 
-Nothing of this is on the path of an operation. A file holds one line of JSON, of any length and alphabet. It is written
-in place, so that a full disk does not stop it; a reader that finds half a line reads again later.
+This is off the critical path of operations. Each file holds one line of JSON, overwritten in place so that a full disk
+does not stop it. A reader that sees a partial line retries later.
 """
 
 from __future__ import annotations
@@ -18,85 +18,85 @@ from pathlib import Path
 from types import FrameType
 from typing import Literal
 
-from geartrain.common.usercode.stack_frames import innermost, is_users
+from geartrain.common.usercode.stack_frames import innermost_user_location, is_user_file
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.launch.watchdog import connections, procfs
-from geartrain.engines.launch.watchdog.liveness import Activity
-from geartrain.perf.trace.log import Blocked, OpKey
+from geartrain.engines.launch.watchdog.liveness import LivenessProbe
+from geartrain.perf.trace.log import BlockedInterval, OpKey
 
-EVERY = 0.5  # seconds between two beats; chosen
-_ROOM = 4096  # bytes that a file has from the start
-_AROUND = ("torch.distributed.elastic.", "torch.distributed.c10d_logger")
-"""Modules that stand around the whole program of a rank, or around each function."""
-_RECENT = 1000  # operations among which the one that a rank waits in is looked for; chosen
-_BUSY = 0.05  # share of a processor that a lane uses that works; chosen
-_SURE = 2.0  # seconds after which a call into torch.distributed that nothing was recorded of counts as waiting; chosen
+HEARTBEAT_INTERVAL = 0.5  # seconds between two beats; chosen
+_PREALLOCATED_BYTES = 4096  # bytes that a file has from the start
+_WRAPPER_MODULES = ("torch.distributed.elastic.", "torch.distributed.c10d_logger")
+"""Modules that only wrap a rank's program or each `torch.distributed` function."""
+_MAX_RECENT_OPS = 1000  # Operations searched for the one that a rank is blocked in; chosen.
+_BUSY_CPU_FRACTION = 0.05  # CPU use above which a background task counts as busy; chosen.
+_UNRECORDED_WAIT_DELAY = 2.0  # Seconds until an unrecorded torch.distributed call counts as waiting; chosen.
 
 
 @dataclass(frozen=True, kw_only=True)
-class Beat:
-    """What a rank says of itself.
+class Heartbeat:
+    """A rank's periodic status report.
 
     Attributes:
-        state: "lost" is said by the parent, of a rank whose process died and that the others go on without.
-        when: of the beat, in seconds of the monotonic clock, which all processes of a host share.
-        progress: counts of operations, steps and waits that have ended; it changes whenever the rank gets on.
-        idle: seconds for which a running main thread has done nothing, see `Activity`.
-        loops: whether it has used the processor meanwhile.
-        what: the operation that it waits in.
-        peers: ranks that take part in it, where they are known.
-        where: file, line and source of the call.
-        moved: see `connections`; only where nothing else has changed since the last beat.
-        machine, stopped: of a rank on another machine, or in another container, its name, and whether a signal has
-            stopped the process; the parent cannot see that from where it is.
+        state: The parent writes "lost" for a dead rank that the run continues without.
+        timestamp: Seconds on the host's monotonic clock.
+        progress: Counts of operations, steps and completed waits.
+        idle: Seconds for which a running main thread has made no progress. See `LivenessProbe`.
+        spinning: Whether it used the CPU during that time.
+        operation: The operation it is blocked in.
+        peers: Ranks in that operation, if known.
+        source_location: File, line and source of the call.
+        tcp_bytes: Bytes by connection. Set only if nothing else changed since the last heartbeat.
+        machine, stopped: For a rank on another node or container, its host name and whether a signal has stopped it,
+            which the parent cannot observe.
     """
 
     pid: int = 0
     state: Literal["running", "waiting", "finished", "lost"]
-    when: float = 0.0
+    timestamp: float = 0.0
     progress: tuple[int, ...] = ()
     idle: float = 0.0
-    loops: bool = False
-    what: str = ""
+    spinning: bool = False
+    operation: str = ""
     peers: tuple[int, ...] = ()
-    where: str = ""
-    moved: dict[str, int] = field(default_factory=dict)
+    source_location: str = ""
+    tcp_bytes: dict[str, int] = field(default_factory=dict)
     machine: str = ""
     stopped: bool = False
 
 
-def read_beats(folder: str, num_ranks: int) -> list[Beat | None]:
-    """The last beats; None where there is none, or one that is just being written."""
+def read_heartbeats(folder: str, num_ranks: int) -> list[Heartbeat | None]:
+    """Return each rank's latest heartbeat, or None if it is missing or partly written."""
     return [_read(_path(folder, rank)) for rank in range(num_ranks)]
 
 
-def _read(path: Path) -> Beat | None:
+def _read(path: Path) -> Heartbeat | None:
     with suppress(OSError, ValueError, TypeError):
-        said = json.loads(path.read_text(encoding="utf-8").partition("\n")[0])
-        return Beat(**{**said, "progress": tuple(said["progress"]), "peers": tuple(said["peers"])})
+        fields = json.loads(path.read_text(encoding="utf-8").partition("\n")[0])
+        return Heartbeat(**{**fields, "progress": tuple(fields["progress"]), "peers": tuple(fields["peers"])})
     return None
 
 
-def write_lost(folder: str, rank: int) -> None:
-    """Say of a rank that its process has died and that the others go on without it."""
-    file = BeatFile(folder, rank)
-    file.write(Beat(state="lost"))
+def mark_lost(folder: str, rank: int) -> None:
+    """Write a heartbeat that marks `rank` as dead while the run continues."""
+    file = HeartbeatFile(folder, rank)
+    file.write(Heartbeat(state="lost"))
     file.close()
 
 
-class BeatFile:
-    """Where one rank's beats are."""
+class HeartbeatFile:
+    """The file that holds one rank's latest heartbeat."""
 
     def __init__(self, folder: str, rank: int) -> None:
         self.path = _path(folder, rank)
         self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         if not self.path.stat().st_size:
-            os.pwrite(self._descriptor, b" " * _ROOM, 0)
+            os.pwrite(self._descriptor, b" " * _PREALLOCATED_BYTES, 0)
 
     def close(self) -> None:
         os.close(self._descriptor)
 
-    def write(self, beat: Beat) -> None:
+    def write(self, beat: Heartbeat) -> None:
         os.pwrite(self._descriptor, json.dumps(asdict(beat), ensure_ascii=False).encode() + b"\n", 0)
 
 
@@ -104,98 +104,105 @@ def _path(folder: str, rank: int) -> Path:
     return Path(folder, f"rank-{rank}.beat")
 
 
-class Heart:
-    """The thread that writes the beats of this process.
+class HeartbeatWriter:
+    """Writes this process's heartbeats from a daemon thread.
 
     Args:
-        folder: of the run; when it is gone, the thread ends.
-        rank: of this process.
-        recorder: knows what its lanes wait for.
+        folder: Run folder. The thread exits when it is removed.
+        rank: Rank of this process.
+        recorder: Provides the progress counters and current waits.
     """
 
     def __init__(self, folder: str, rank: int, recorder: Recorder) -> None:
-        self._file, self._recorder = BeatFile(folder, rank), recorder
+        self._file, self._recorder = HeartbeatFile(folder, rank), recorder
         self._main = threading.main_thread().ident or 0
-        self._activity, self._finished = Activity(), False
+        self._probe, self._finished = LivenessProbe(), False
         self._progress: tuple[int, ...] = ()
-        self._used: dict[str, float] = {}
+        self._cpu_times: dict[str, float] = {}
         self._lock = threading.Lock()
         threading.Thread(target=self._loop, name="heartbeat", daemon=True).start()
 
     def finish(self) -> None:
-        """The program of this rank has ended; its process may stay until the others have ended, too."""
+        """Report that the program has finished. The process may stay until the other ranks finish."""
         self._finished = True
         self._beat()
 
     def _loop(self) -> None:
         while self._file.path.exists():
             self._beat()
-            time.sleep(EVERY)
+            time.sleep(HEARTBEAT_INTERVAL)
 
     def _beat(self) -> None:
         with self._lock, suppress(OSError):
-            self._file.write(replace(self._look(), pid=os.getpid(), when=time.monotonic()))
+            self._file.write(replace(self._sample(), pid=os.getpid(), timestamp=time.monotonic()))
 
-    def _look(self) -> Beat:
+    def _sample(self) -> Heartbeat:
         before, self._progress = self._progress, self._recorder.progress
         if self._finished:
             thread = _awaited_thread()
-            return Beat(state="finished") if thread is None else self._outlives(thread)
+            return Heartbeat(state="finished") if thread is None else self._shutdown_heartbeat(thread)
         entry = self._recorder.waits.get("")
-        works = (entry is not None and entry.what == "sleep") or self._lane_works()
-        if works or self._progress != before:
-            self._activity.rest()
-            return Beat(state="waiting" if entry and not works else "running", progress=self._progress)
+        busy = (entry is not None and entry.reason == "sleep") or self._background_task_busy()
+        if busy or self._progress != before:
+            self._probe.reset()
+            return Heartbeat(state="waiting" if entry and not busy else "running", progress=self._progress)
         if entry is None:
-            self._activity.look()
+            self._probe.check()
         else:
-            self._activity.rest()
-        function, where = _stands(self._main)
-        found = self._waiting(entry) if entry else self._running(function)
-        return replace(found, progress=self._progress, where=where, moved=connections.moved())
+            self._probe.reset()
+        function, location = _thread_location(self._main)
+        beat = self._waiting_heartbeat(entry) if entry else self._running_heartbeat(function)
+        return replace(
+            beat, progress=self._progress, source_location=location, tcp_bytes=connections.bytes_by_connection()
+        )
 
-    def _outlives(self, thread: threading.Thread) -> Beat:
-        """The program has ended, and its process waits for a thread."""
-        if self._activity.thread is not thread:
-            self._activity = Activity(thread)
-        self._activity.look()
-        where = _stands(thread.ident or 0)[1]
-        idle = time.monotonic() - self._activity.since
-        return Beat(state="running", progress=self._progress, idle=idle, loops=self._activity.loops, where=where)
+    def _shutdown_heartbeat(self, thread: threading.Thread) -> Heartbeat:
+        """Return the heartbeat of a process whose exit is blocked by `thread`."""
+        if self._probe.thread is not thread:
+            self._probe = LivenessProbe(thread)
+        self._probe.check()
+        location = _thread_location(thread.ident or 0)[1]
+        idle = time.monotonic() - self._probe.last_active
+        return Heartbeat(
+            state="running", progress=self._progress, idle=idle, spinning=self._probe.spinning, source_location=location
+        )
 
-    def _waiting(self, entry: Blocked) -> Beat:
-        recent = itertools.islice(reversed(self._recorder.log.ops), _RECENT)
+    def _waiting_heartbeat(self, entry: BlockedInterval) -> Heartbeat:
+        recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_RECENT_OPS)
         peers = next((op.peers for op in recent if op.key == entry.key), ()) if entry.key else ()
-        return Beat(state="waiting", what=_described(entry.what, entry.key), peers=peers)
+        return Heartbeat(state="waiting", operation=_describe_operation(entry.reason, entry.key), peers=peers)
 
-    def _running(self, function: str) -> Beat:
-        """A main thread that does nothing may wait in a call that is not recorded, such as the start of a group.
+    def _running_heartbeat(self, function: str) -> Heartbeat:
+        """Return the heartbeat outside recorded waits, detecting unrecorded ones such as group creation.
 
         Args:
-            function: of torch.distributed, that it has called.
+            function: The `torch.distributed` function that the main thread is in, or "".
         """
-        activity = self._activity
-        idle = time.monotonic() - activity.since
-        if activity.one_call and idle > _SURE:
+        probe = self._probe
+        idle = time.monotonic() - probe.last_active
+        if probe.in_same_syscall and idle > _UNRECORDED_WAIT_DELAY:
             if function:
-                return Beat(state="waiting", what=function)
-            recent = itertools.islice(reversed(self._recorder.log.ops), _RECENT)
+                return Heartbeat(state="waiting", operation=function)
+            recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_RECENT_OPS)
             if op := next((op for op in recent if op.done < 0 and not op.lane), None):
-                return Beat(state="waiting", what=_described(op.kind, op.key), peers=op.peers)
-        return Beat(state="running", idle=idle, loops=activity.loops)
+                return Heartbeat(state="waiting", operation=_describe_operation(op.kind, op.key), peers=op.peers)
+        return Heartbeat(state="running", idle=idle, spinning=probe.spinning)
 
-    def _lane_works(self) -> bool:
-        """Whether a lane beside the main one computes; the main one then often waits for it."""
-        works = False
-        for name, thread in list(self._recorder.lanes.items()):
-            used = procfs.processor_time(thread)
-            works |= name not in self._recorder.waits and used > self._used.get(name, used) + _BUSY * EVERY
-            self._used[name] = used
-        return works
+    def _background_task_busy(self) -> bool:
+        """Return whether a background task is computing, in which case the main thread often waits for it."""
+        busy = False
+        for name, thread in list(self._recorder.task_threads.items()):
+            cpu_time = procfs.thread_cpu_time(thread)
+            busy |= (
+                name not in self._recorder.waits
+                and cpu_time > self._cpu_times.get(name, cpu_time) + _BUSY_CPU_FRACTION * HEARTBEAT_INTERVAL
+            )
+            self._cpu_times[name] = cpu_time
+        return busy
 
 
 def _awaited_thread() -> threading.Thread | None:
-    """One that keeps the process from ending, as Python lets all do that are no daemons."""
+    """Return a non-daemon thread that is blocking interpreter shutdown, or None."""
     main = threading.main_thread()
     frame = sys._current_frames().get(main.ident or 0)
     while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != ("threading", "_shutdown"):
@@ -204,28 +211,28 @@ def _awaited_thread() -> threading.Thread | None:
     return None if frame is None else next(others, None)
 
 
-def _stands(thread: int) -> tuple[str, str]:
-    """The function of torch.distributed that a thread is in, if any, and its place; the frame is let go at once."""
+def _thread_location(thread: int) -> tuple[str, str]:
+    """Return a thread's `torch.distributed` call and source location, without keeping its frame."""
     frame = sys._current_frames().get(thread)
-    return _distributed(frame), innermost(frame)
+    return _distributed_call_name(frame), innermost_user_location(frame)
 
 
-def _distributed(frame: FrameType | None) -> str:
-    """The function of torch.distributed that the user's program, or geartrain for it, has called and is inside of."""
-    found = ""
-    while frame is not None and not is_users(frame.f_code.co_filename):
+def _distributed_call_name(frame: FrameType | None) -> str:
+    """Return the outermost `torch.distributed` function below user code on the stack, or ""."""
+    name = ""
+    while frame is not None and not is_user_file(frame.f_code.co_filename):
         module = frame.f_globals.get("__name__", "")
-        if module.startswith("torch.distributed.") and not module.startswith(_AROUND):
-            found = frame.f_code.co_name
+        if module.startswith("torch.distributed.") and not module.startswith(_WRAPPER_MODULES):
+            name = frame.f_code.co_name
         frame = frame.f_back
-    return found
+    return name
 
 
-def _described(what: str, key: OpKey | None) -> str:
+def _describe_operation(kind: str, key: OpKey | None) -> str:
     if key is None:
-        return what
+        return kind
     if len(key) == 3:
-        return f"{what} #{key[2]} of group {key[0]}"
+        return f"{kind} #{key[2]} of group {key[0]}"
     group, _, source, destination, tag, _ = key
-    other = f"to group rank {destination}" if what == "send" else f"from group rank {source}"
-    return f"{what} {other if source is not None else 'from any rank'}, tag {tag}, group {group}"
+    other = f"to group rank {destination}" if kind == "send" else f"from group rank {source}"
+    return f"{kind} {other if source is not None else 'from any rank'}, tag {tag}, group {group}"

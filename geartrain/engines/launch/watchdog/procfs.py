@@ -1,4 +1,4 @@
-"""What Linux tells about processes and threads: whether they are stopped, asleep, or have work done by others."""
+"""Process and thread statistics from Linux's `/proc`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 _PROC = Path("/proc")
-KNOWN = Path("/proc/self/task").is_dir()
-"""Whether this system tells anything."""
+AVAILABLE = Path("/proc/self/task").is_dir()
+"""Whether this system provides per-thread statistics in `/proc`."""
 
 
 def is_stopped(pid: int) -> bool:
@@ -16,35 +16,35 @@ def is_stopped(pid: int) -> bool:
     return _stat(_PROC / str(pid))[:1] == ["T"]
 
 
-def sleep_number(thread: int) -> int | None:
-    """None unless a thread of this process is in a timed sleep; another number for each sleep."""
+def sleep_id(thread: int) -> int | None:
+    """Return an ID for the thread's current timed sleep, or None if it is not sleeping."""
     task = _PROC / "self" / "task" / str(thread)
-    return switches(thread) if "nanosleep" in _read(task / "wchan") else None
+    return voluntary_switches(thread) if "nanosleep" in _read(task / "wchan") else None
 
 
-def switches(thread: int) -> int:
-    """How often a thread of this process has given its processor away to wait for something."""
+def voluntary_switches(thread: int) -> int:
+    """Return the number of voluntary context switches of a thread of this process."""
     lines = _read(_PROC / "self" / "task" / str(thread) / "status").splitlines()
     return next((int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt_switches")), 0)
 
 
-def processor_time(thread: int) -> float:
-    """Seconds for which a thread of this process has used a processor, to a hundredth; 0 once it has ended."""
+def thread_cpu_time(thread: int) -> float:
+    """Return a thread's CPU seconds to 0.01 s, or 0 once it has exited."""
     return _ticks(_stat(_PROC / "self" / "task" / str(thread))) / os.sysconf("SC_CLK_TCK")
 
 
-def turns(thread: int) -> tuple[float, float]:
-    """Seconds for which a thread of this process had a processor, and waited for others to leave it one."""
+def scheduler_times(thread: int) -> tuple[float, float]:
+    """Return the seconds a thread has spent running and waiting in the run queue."""
     fields = _read(_PROC / "self" / "task" / str(thread) / "schedstat").split()
-    return (int(fields[0]) / 1e9, int(fields[1]) / 1e9) if len(fields) > 1 else (processor_time(thread), 0.0)
+    return (int(fields[0]) / 1e9, int(fields[1]) / 1e9) if len(fields) > 1 else (thread_cpu_time(thread), 0.0)
 
 
-def wants_processor(thread: int) -> bool:
-    """Whether a thread of this process runs, or could if it had a processor."""
+def is_runnable(thread: int) -> bool:
+    """Return whether a thread of this process is running or runnable."""
     return _stat(_PROC / "self" / "task" / str(thread))[:1] == ["R"]
 
 
-def transferred(thread: int) -> int:
+def io_bytes(thread: int) -> int:
     """Bytes that a thread of this process has read from and written to files and pipes."""
     lines = _read(_PROC / "self" / "task" / str(thread) / "io").splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith(("rchar", "wchar")))
@@ -55,8 +55,8 @@ def waits_for_disk(thread: int) -> bool:
     return _stat(_PROC / "self" / "task" / str(thread))[:1] == ["D"]
 
 
-def work_of_children() -> tuple[int, int]:
-    """(processor time of all processes below this one, how many of them there are); changes while they work."""
+def descendant_activity() -> tuple[int, int]:
+    """Return the total CPU ticks and the number of this process's descendants."""
     fields = [_stat(_PROC / str(pid)) for pid in _descendants(os.getpid())]
     return sum(map(_ticks, fields)), len(fields)
 

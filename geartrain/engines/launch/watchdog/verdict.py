@@ -1,4 +1,4 @@
-"""Which rank keeps a run from going on, and what each rank does, in words."""
+"""Diagnosis of a hung run: the rank responsible and the state of every rank."""
 
 from __future__ import annotations
 
@@ -6,31 +6,31 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from geartrain.engines.launch.watchdog.heartbeat import Beat
+from geartrain.engines.launch.watchdog.heartbeat import Heartbeat
 
-Condition = Literal["works", "waits", "finished", "lost", "stopped", "hangs"]
-"""Of a rank: "stopped" by a signal, "hangs" in a call or a loop that does nothing."""
+RankCondition = Literal["works", "waits", "finished", "lost", "stopped", "hangs"]
+"""A rank's state. "stopped" means by a signal, and "hangs" means in a call or loop without progress."""
 
-_LONGEST = 200  # characters of a line that are shown; chosen
-_MORE = 'if the run waits for something outside of it, give it more time: --timeout "5 min"'
+_MAX_LINE_LENGTH = 200  # characters of a line that are shown; chosen
+_TIMEOUT_ADVICE = 'if the run waits for something outside of it, give it more time: --timeout "5 min"'
 
 
 @dataclass(frozen=True)
-class Sight:
-    """What the parent sees of a rank.
+class RankObservation:
+    """The watchdog's view of one rank.
 
     Attributes:
-        quiet: seconds for which the rank has made no progress.
+        stalled_seconds: Time since the rank last made progress.
     """
 
-    condition: Condition
-    beat: Beat
-    quiet: float
+    condition: RankCondition
+    beat: Heartbeat
+    stalled_seconds: float
 
 
 @dataclass(frozen=True)
-class Verdict:
-    """Why a run was ended.
+class HangVerdict:
+    """The watchdog's reason for aborting a run.
 
     Attributes:
         rank: the one to blame; None where the ranks wait for each other.
@@ -43,72 +43,72 @@ class Verdict:
     text: str
 
 
-def judge(sights: Sequence[Sight], roles: Sequence[str], patience: float) -> Verdict:
-    """The verdict on a run that no rank gets on with."""
-    rank = _culprit(sights)
-    fault = "" if rank is None else fault_of(sights[rank])
+def diagnose_hang(observations: Sequence[RankObservation], roles: Sequence[str], timeout: float) -> HangVerdict:
+    """Return the rank to blame for a stalled run, with a message that describes every rank."""
+    rank = _root_cause_rank(observations)
+    fault = "" if rank is None else describe_fault(observations[rank])
     if rank is None:
-        head = f"no rank has made progress for {patience:g} s"
+        head = f"no rank has made progress for {timeout:g} s"
         advice = "a rank skipped a collective, the ranks made their calls in different orders, or they wait in a cycle"
         advice += "; `geartrain simulate` runs the same program and names the call"
-    elif sights[rank].condition == "finished":
+    elif observations[rank].condition == "finished":
         head = f"rank {rank} ({roles[rank]}) ended while others wait for it"
         advice = f"the program of rank {rank} returned or exited before the others had finished communicating with it; "
         advice += "all ranks must make the same calls"
     else:
         head = f"rank {rank} ({roles[rank]}) {fault}, and the run cannot continue without it"
-        beat = sights[rank].beat
+        beat = observations[rank].beat
         process = f"process {beat.pid}{f' on {beat.machine}' if beat.machine else ''}"
-        advice = f"find out what stopped {process}" if fault == STOPPED else _MORE
+        advice = f"find out what stopped {process}" if fault == STOPPED_MESSAGE else _TIMEOUT_ADVICE
     lines = [head]
-    for number, sight in enumerate(sights):
-        lines.append(f"  rank {number} ({roles[number]})  {_does(sight)}")
-        if sight.beat.where and sight.condition != "stopped":
-            lines.append(f"      {shorten(sight.beat.where)}")
-    return Verdict(rank, fault, "\n".join([*lines, f"  likely:  {advice}"]))
+    for number, observation in enumerate(observations):
+        lines.append(f"  rank {number} ({roles[number]})  {_describe_state(observation)}")
+        if observation.beat.source_location and observation.condition != "stopped":
+            lines.append(f"      {shorten(observation.beat.source_location)}")
+    return HangVerdict(rank, fault, "\n".join([*lines, f"  likely:  {advice}"]))
 
 
 def shorten(text: str) -> str:
-    """A line of source, which may be of any length."""
-    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]} ..."
+    """Truncate a source line for display."""
+    return text if len(text) <= _MAX_LINE_LENGTH else f"{text[:_MAX_LINE_LENGTH]} ..."
 
 
-STOPPED = "was stopped by a signal (SIGSTOP, or Ctrl-Z)"
+STOPPED_MESSAGE = "was stopped by a signal (SIGSTOP, or Ctrl-Z)"
 
 
-def fault_of(sight: Sight) -> str:
-    """What is wrong with a rank."""
-    match sight.condition:
+def describe_fault(observation: RankObservation) -> str:
+    """Describe why a rank is not making progress."""
+    match observation.condition:
         case "stopped":
-            return STOPPED
-        case "hangs" if sight.beat.loops:
-            return f"has been in a loop without progress for {sight.quiet:.0f} s"
+            return STOPPED_MESSAGE
+        case "hangs" if observation.beat.spinning:
+            return f"has been in a loop without progress for {observation.stalled_seconds:.0f} s"
         case "hangs":
-            return f"has made no progress for {sight.quiet:.0f} s"
+            return f"has made no progress for {observation.stalled_seconds:.0f} s"
         case _:
             return "has ended"
 
 
-def _culprit(sights: Sequence[Sight]) -> int | None:
-    """A stopped rank, else one that hangs, else one that ended and that a waiting rank needs."""
+def _root_cause_rank(observations: Sequence[RankObservation]) -> int | None:
+    """Return a stopped rank, else a hung one, else a finished one that others wait for, else None."""
     for condition in ("stopped", "hangs"):
-        for rank, sight in enumerate(sights):
-            if sight.condition == condition:
+        for rank, observation in enumerate(observations):
+            if observation.condition == condition:
                 return rank
-    awaited = [sight.beat.peers for sight in sights if sight.condition == "waits"]
-    for rank, sight in enumerate(sights):
-        if sight.condition == "finished" and any(rank in peers or not peers for peers in awaited):
+    awaited = [observation.beat.peers for observation in observations if observation.condition == "waits"]
+    for rank, observation in enumerate(observations):
+        if observation.condition == "finished" and any(rank in peers or not peers for peers in awaited):
             return rank
     return None
 
 
-def _does(sight: Sight) -> str:
-    match sight.condition:
+def _describe_state(observation: RankObservation) -> str:
+    match observation.condition:
         case "waits":
-            return f"waits in {sight.beat.what}"
+            return f"waits in {observation.beat.operation}"
         case "lost":
             return "was lost"
         case "works":
             return "is at work"
         case _:
-            return fault_of(sight)
+            return describe_fault(observation)

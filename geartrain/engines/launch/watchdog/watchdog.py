@@ -1,13 +1,11 @@
-"""The parent's side: reads the heartbeats and ends a run that cannot go on.
+"""The watchdog, which reads heartbeats in the parent process and aborts hung runs.
 
-A run is ended when for `patience` seconds
+A run is aborted if, for `timeout` seconds, a rank is stopped by a signal, or every rank is waiting, finished or hung.
+Bytes arriving over the network count as progress.
 
-    a rank has been stopped by a signal, or
-    no rank has made progress: each waits for others, has ended, or hangs. Bytes that arrive are progress.
-
-A rank that computes is never ended, however long the others wait for it, nor are ranks that all idle while none needs
-another, as servers do; a line on standard error tells of them once.
-Where a run can go on without a worker, only that worker is ended.
+A computing rank is never killed, however long the others wait, and neither are ranks that all idle without waiting for
+each other, as servers do. Both cases print one warning. If the run can continue without the faulty worker, only that
+worker is killed.
 """
 
 from __future__ import annotations
@@ -21,55 +19,62 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from geartrain.engines.launch.watchdog import procfs
-from geartrain.engines.launch.watchdog.connections import reverse
-from geartrain.engines.launch.watchdog.heartbeat import EVERY, Beat, read_beats
-from geartrain.engines.launch.watchdog.verdict import Condition, Sight, Verdict, fault_of, judge, shorten
+from geartrain.engines.launch.watchdog.connections import reverse_connection
+from geartrain.engines.launch.watchdog.heartbeat import HEARTBEAT_INTERVAL, Heartbeat, read_heartbeats
+from geartrain.engines.launch.watchdog.verdict import (
+    HangVerdict,
+    RankCondition,
+    RankObservation,
+    describe_fault,
+    diagnose_hang,
+    shorten,
+)
 
-_LATE = 4 * EVERY  # seconds without a beat after which the kernel is asked about a process; chosen
-_PAUSE = 10 * EVERY  # seconds between two looks after which this process was itself stopped; chosen
+_STALE_HEARTBEAT_AGE = 4 * HEARTBEAT_INTERVAL  # Seconds until /proc is consulted; chosen.
+_SUSPEND_THRESHOLD = 10 * HEARTBEAT_INTERVAL  # A longer gap between checks means this process was suspended; chosen.
 
 
-SendSignal = Callable[[int, Beat, signal.Signals], None]
-"""Is given a rank, its last beat, and what to send."""
+SendSignal = Callable[[int, Heartbeat, signal.Signals], None]
+"""Sends a signal to a rank, given the rank, its last heartbeat and the signal."""
 
 
-def send_here(rank: int, beat: Beat, number: signal.Signals) -> None:
-    """To a process of this machine."""
+def signal_local_rank(rank: int, beat: Heartbeat, signum: signal.Signals) -> None:
+    """Send a signal to a rank's process on this host."""
     with suppress(ProcessLookupError):
-        os.kill(beat.pid, number)
+        os.kill(beat.pid, signum)
 
 
 class Watchdog:
-    """Watches a run while it is entered as a context.
+    """Context manager that monitors a run's heartbeats and aborts it if it hangs.
 
     Args:
-        folder: of the run.
-        roles: of the ranks.
-        patience: see the module, in seconds.
-        spares: whether the run can go on without a rank.
-        send: sends a signal to a rank's process.
+        folder: Run folder.
+        roles: Role of each rank.
+        timeout: Seconds without progress before aborting.
+        can_lose: Returns whether the run can continue without a rank.
+        send: Sends a signal to a rank's process.
 
     Attributes:
-        verdict: why the run was ended, if it was for want of progress.
-        removed: what was wrong with ranks that were ended while the others went on.
+        verdict: The diagnosis, if the watchdog aborted the run.
+        removed: Fault description of each rank that was killed while the run continued.
     """
 
     def __init__(
         self,
         folder: str,
         roles: Sequence[str],
-        patience: float,
-        spares: Callable[[int], bool] = lambda rank: False,
-        send: SendSignal = send_here,
+        timeout: float,
+        can_lose: Callable[[int], bool] = lambda rank: False,
+        send: SendSignal = signal_local_rank,
     ) -> None:
-        self.verdict: Verdict | None = None
+        self.verdict: HangVerdict | None = None
         self.removed: dict[int, str] = {}
-        self._folder, self._roles, self._patience, self._spares, self._signal = folder, roles, patience, spares, send
-        self._beats: list[Beat | None] = [None] * len(roles)
-        self._changed = [time.monotonic()] * len(roles)
-        self._told = False
+        self._folder, self._roles, self._timeout, self._can_lose, self._signal = folder, roles, timeout, can_lose, send
+        self._beats: list[Heartbeat | None] = [None] * len(roles)
+        self._last_progress = [time.monotonic()] * len(roles)
+        self._warned = False
         self._lock = threading.Lock()
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._loop, name="watchdog", daemon=True)
 
     def __enter__(self) -> Watchdog:
@@ -77,103 +82,117 @@ class Watchdog:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stop_event.set()
         self._thread.join()
 
-    def renew(self) -> None:
-        """All ranks have ended and begin again: forget what they did."""
+    def reset(self) -> None:
+        """Clear the state of the previous attempt before a restart."""
         with self._lock:
-            self.verdict, self.removed, self._told = None, {}, False
+            self.verdict, self.removed, self._warned = None, {}, False
             self._beats = [None] * len(self._roles)
 
     def _loop(self) -> None:
-        looked = time.monotonic()
-        while not self._over.wait(EVERY):
+        last_check = time.monotonic()
+        while not self._stop_event.wait(HEARTBEAT_INTERVAL):
             now = time.monotonic()
             with self._lock:
-                if now - looked > _PAUSE:
-                    self._changed = [now] * len(self._roles)
+                if now - last_check > _SUSPEND_THRESHOLD:
+                    self._last_progress = [now] * len(self._roles)
                 if self.verdict is None:
-                    self._look(now)
-            looked = now
+                    self._check(now)
+            last_check = now
 
-    def _look(self, now: float) -> None:
+    def _check(self, now: float) -> None:
         self._read(now)
-        sights = [self._sight(rank, now) for rank in range(len(self._roles))]
-        if all(sights):
-            self._decide([sight for sight in sights if sight])
+        observations = [self._observe(rank, now) for rank in range(len(self._roles))]
+        if all(observations):
+            self._decide([observation for observation in observations if observation])
 
     def _read(self, now: float) -> None:
-        """Take in new beats, and note which ranks got on."""
-        beats = [new or old for new, old in zip(read_beats(self._folder, len(self._roles)), self._beats, strict=True)]
-        before, after = _between_ranks(self._beats), _between_ranks(beats)
+        """Read new heartbeats and update each rank's time of last progress."""
+        beats = [
+            new or old for new, old in zip(read_heartbeats(self._folder, len(self._roles)), self._beats, strict=True)
+        ]
+        before, after = _inter_rank_bytes(self._beats), _inter_rank_bytes(beats)
         for rank, (old, new) in enumerate(zip(self._beats, beats, strict=True)):
-            got_on = old is None or new is None or (old.state, old.progress) != (new.state, new.progress)
-            moved = new.moved if new else {}
-            if got_on or any(after.get(name, 0) > before.get(name, nbytes) for name, nbytes in moved.items()):
-                self._changed[rank] = now
+            progressed = old is None or new is None or (old.state, old.progress) != (new.state, new.progress)
+            tcp_bytes = new.tcp_bytes if new else {}
+            if progressed or any(after.get(name, 0) > before.get(name, nbytes) for name, nbytes in tcp_bytes.items()):
+                self._last_progress[rank] = now
         self._beats = beats
 
-    def _sight(self, rank: int, now: float) -> Sight | None:
-        """None before a rank's first beat."""
+    def _observe(self, rank: int, now: float) -> RankObservation | None:
+        """Return the state of `rank`, or None before its first heartbeat."""
         beat = self._beats[rank]
         if beat is None:
             return None
-        quiet = now - self._changed[rank]
-        condition: Condition = "waits" if beat.state == "waiting" else "works"
+        stalled = now - self._last_progress[rank]
+        condition: RankCondition = "waits" if beat.state == "waiting" else "works"
         if beat.state in ("finished", "lost"):
-            condition = beat.state  # its end is progress of the run: those that waited for it may not have told yet
-        elif now - beat.when > _LATE and (beat.stopped if beat.machine else procfs.is_stopped(beat.pid)):
-            condition, quiet = "stopped", min(quiet, now - beat.when)
+            condition = beat.state  # An exit counts as progress: waiting ranks may not have reported yet.
+        elif now - beat.timestamp > _STALE_HEARTBEAT_AGE and (
+            beat.stopped if beat.machine else procfs.is_stopped(beat.pid)
+        ):
+            condition, stalled = "stopped", min(stalled, now - beat.timestamp)
         elif beat.state == "running":
-            quiet = min(quiet, beat.idle)
-            condition = "hangs" if quiet >= self._patience else "works"
-        return Sight(condition, beat, quiet)
+            stalled = min(stalled, beat.idle)
+            condition = "hangs" if stalled >= self._timeout else "works"
+        return RankObservation(condition, beat, stalled)
 
-    def _decide(self, sights: Sequence[Sight]) -> None:
-        quiet = [sight.quiet >= self._patience for sight in sights]
-        stopped = [rank for rank, sight in enumerate(sights) if sight.condition == "stopped" and quiet[rank]]
-        conditions = {sight.condition for sight in sights}
-        loops = any(sight.condition == "hangs" and sight.beat.loops for sight in sights)
-        needed = loops or "waits" in conditions or {"hangs", "finished"} <= conditions
-        if stopped or (all(quiet) and needed):
-            self._end(sights)
-        elif all(quiet) and "hangs" in conditions:
-            rank = next(rank for rank, sight in enumerate(sights) if sight.condition == "hangs")
-            self._tell(f"no rank has made progress for {self._patience:g} s; {self._name(rank)} waits", sights[rank])
-        elif quiet.count(False) == 1 and "waits" in conditions:
-            rank = quiet.index(False)
-            if sights[rank].condition == "works" and sights[rank].quiet <= self._patience / 2:
-                text = f"all other ranks have waited for {self._name(rank)} for {self._patience:g} s; it computes"
-                self._tell(text, sights[rank])
+    def _decide(self, observations: Sequence[RankObservation]) -> None:
+        stalled = [observation.stalled_seconds >= self._timeout for observation in observations]
+        stopped = [
+            rank
+            for rank, observation in enumerate(observations)
+            if observation.condition == "stopped" and stalled[rank]
+        ]
+        conditions = {observation.condition for observation in observations}
+        spinning = any(observation.condition == "hangs" and observation.beat.spinning for observation in observations)
+        is_stuck = spinning or "waits" in conditions or {"hangs", "finished"} <= conditions
+        if stopped or (all(stalled) and is_stuck):
+            self._abort(observations)
+        elif all(stalled) and "hangs" in conditions:
+            rank = next(rank for rank, observation in enumerate(observations) if observation.condition == "hangs")
+            self._warn_once(
+                f"no rank has made progress for {self._timeout:g} s; {self._name(rank)} waits", observations[rank]
+            )
+        elif stalled.count(False) == 1 and "waits" in conditions:
+            rank = stalled.index(False)
+            if observations[rank].condition == "works" and observations[rank].stalled_seconds <= self._timeout / 2:
+                text = f"all other ranks have waited for {self._name(rank)} for {self._timeout:g} s; it computes"
+                self._warn_once(text, observations[rank])
 
     def _name(self, rank: int) -> str:
         return f"rank {rank} ({self._roles[rank]})"
 
-    def _end(self, sights: Sequence[Sight]) -> None:
-        verdict = judge(sights, self._roles, self._patience)
-        if verdict.rank is not None and sights[verdict.rank].condition != "finished" and self._spares(verdict.rank):
-            self.removed[verdict.rank] = fault_of(sights[verdict.rank])
-            self._send(verdict.rank, sights[verdict.rank], signal.SIGKILL)
-            self._changed = [time.monotonic()] * len(self._roles)
+    def _abort(self, observations: Sequence[RankObservation]) -> None:
+        verdict = diagnose_hang(observations, self._roles, self._timeout)
+        if (
+            verdict.rank is not None
+            and observations[verdict.rank].condition != "finished"
+            and self._can_lose(verdict.rank)
+        ):
+            self.removed[verdict.rank] = describe_fault(observations[verdict.rank])
+            self._send(verdict.rank, observations[verdict.rank], signal.SIGKILL)
+            self._last_progress = [time.monotonic()] * len(self._roles)
             return
         self.verdict = verdict
-        for rank, sight in enumerate(sights):
-            self._send(rank, sight, signal.SIGKILL if sight.condition == "stopped" else signal.SIGTERM)
+        for rank, observation in enumerate(observations):
+            self._send(rank, observation, signal.SIGKILL if observation.condition == "stopped" else signal.SIGTERM)
 
-    def _send(self, rank: int, sight: Sight, number: signal.Signals) -> None:
-        if sight.condition not in ("finished", "lost"):
-            self._signal(rank, sight.beat, number)
+    def _send(self, rank: int, observation: RankObservation, signum: signal.Signals) -> None:
+        if observation.condition not in ("finished", "lost"):
+            self._signal(rank, observation.beat, signum)
 
-    def _tell(self, text: str, sight: Sight) -> None:
-        """Once per run: the rank may be right to do what it does, or never end."""
-        if not self._told:
-            self._told = True
-            where = shorten(sight.beat.where)
+    def _warn_once(self, text: str, observation: RankObservation) -> None:
+        """Print at most one warning per run, for behavior that may or may not be a hang."""
+        if not self._warned:
+            self._warned = True
+            where = shorten(observation.beat.source_location)
             print(f"{text}{f' at {where}' if where else ''}; the run continues", file=sys.stderr)
 
 
-def _between_ranks(beats: Sequence[Beat | None]) -> dict[str, int]:
-    """Connections whose two ends are both ranks of the run: others say nothing of its progress."""
-    found = {name: nbytes for beat in beats if beat for name, nbytes in beat.moved.items()}
-    return {name: nbytes for name, nbytes in found.items() if reverse(name) in found}
+def _inter_rank_bytes(beats: Sequence[Heartbeat | None]) -> dict[str, int]:
+    """Return the byte counts of connections between ranks. Other connections do not show progress."""
+    byte_counts = {name: nbytes for beat in beats if beat for name, nbytes in beat.tcp_bytes.items()}
+    return {name: nbytes for name, nbytes in byte_counts.items() if reverse_connection(name) in byte_counts}

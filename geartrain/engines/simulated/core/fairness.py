@@ -15,52 +15,57 @@ import numpy as np
 from numpy.typing import NDArray
 
 
-class Routed(Protocol):
-    """What uses links."""
+class RoutedFlow(Protocol):
+    """A network flow, described by the links it uses and its weight on each."""
 
     @property
     def links(self) -> Sequence[int]:
-        """Link ids, each once, at least one."""
+        """IDs of the links that the flow uses; non-empty and without duplicates."""
 
     @property
     def weights(self) -> Sequence[float]:
-        """Bytes on each of `links` per byte on the busiest: the largest is 1."""
+        """Load on each link relative to the flow's busiest link, so the largest weight is 1."""
 
 
-def fair_rates(group: Sequence[Routed], capacities: Sequence[float]) -> list[float]:
-    """Max-min fair rates of a few flows: again and again the tightest link freezes its flows."""
+def fair_rates(group: Sequence[RoutedFlow], capacities: Sequence[float]) -> list[float]:
+    """Return max-min fair rates in bytes/s by repeatedly freezing the flows of the bottleneck link.
+
+    This pure Python version is meant for a small number of flows.
+    """
     if len(group) == 1:
-        only = group[0]
-        return [min([capacities[link] / weight for link, weight in zip(only.links, only.weights, strict=True)])]
-    waiting: dict[int, dict[int, float]] = {}  # link -> flow without a rate -> its weight there
+        only_flow = group[0]
+        return [
+            min([capacities[link] / weight for link, weight in zip(only_flow.links, only_flow.weights, strict=True)])
+        ]
+    unassigned: dict[int, dict[int, float]] = {}  # link -> flow without a rate -> its weight there
     for index, flow in enumerate(group):
         for link, weight in zip(flow.links, flow.weights, strict=True):
-            waiting.setdefault(link, {})[index] = weight
-    capacity_left = {link: capacities[link] for link in waiting}
-    levels = {link: capacity_left[link] / sum(users.values()) for link, users in waiting.items()}
+            unassigned.setdefault(link, {})[index] = weight
+    capacity_left = {link: capacities[link] for link in unassigned}
+    levels = {link: capacity_left[link] / sum(users.values()) for link, users in unassigned.items()}
     rates = [0.0] * len(group)
     while levels:
         tightest = min(levels, key=levels.__getitem__)
         level = levels[tightest]
         changed: dict[int, None] = {}
-        for index in list(waiting[tightest]):
+        for index in list(unassigned[tightest]):
             rates[index] = level
             for link in group[index].links:
-                capacity_left[link] -= waiting[link].pop(index) * level
+                capacity_left[link] -= unassigned[link].pop(index) * level
                 changed[link] = None
         for link in changed:
-            if waiting[link]:
+            if unassigned[link]:
                 # Levels never fall; where rounding would have it so, the last one stands, and no rate becomes zero.
-                levels[link] = max(level, capacity_left[link] / sum(waiting[link].values()))
+                levels[link] = max(level, capacity_left[link] / sum(unassigned[link].values()))
             else:
                 del levels[link]
     return rates
 
 
-def fair_rates_arrays(
+def fair_rates_vectorized(
     links: NDArray[np.intp], weights: NDArray[np.float64], counts: NDArray[np.intp], capacities: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Max-min fair rates of many flows.
+    """Return the max-min fair rates of many flows in bytes/s, as an array of shape (flows,).
 
     Args:
         links: link id of each (flow, link) pair, those of a flow together. Shape (pairs,).
@@ -78,25 +83,30 @@ def fair_rates_arrays(
     bounds = np.minimum.reduceat(np.where(keep, np.inf, capacities[links] / weights), starts)
     counts = np.add.reduceat(keep, starts, dtype=np.intp)
     rates = bounds.copy()
-    waiting = np.flatnonzero(counts)
+    unassigned = np.flatnonzero(counts)
     renumbered = (np.cumsum(shared) - 1)[links[keep]]
-    rates[waiting] = _fill_rounds(renumbered, weights[keep], counts[waiting], capacities[shared], bounds[waiting])
+    rates[unassigned] = _progressive_filling(
+        renumbered, weights[keep], counts[unassigned], capacities[shared], bounds[unassigned]
+    )
     return rates
 
 
-def _fill_rounds(
+def _progressive_filling(
     links: NDArray[np.intp],
     weights: NDArray[np.float64],
     counts: NDArray[np.intp],
     capacities: NDArray[np.float64],
     bounds: NDArray[np.float64],
 ) -> NDArray[np.float64]:
-    """The same for flows with bounds: in each round, every link that is the tightest for all its flows freezes them."""
+    """Return the max-min fair rates of flows with upper bounds.
+
+    In each round, every link that is the bottleneck of all its flows freezes them.
+    """
     num_links = len(capacities)
     rates = np.zeros(len(counts))
-    waiting = np.arange(len(counts))
+    unassigned = np.arange(len(counts))
     level = np.zeros(num_links)
-    while len(waiting):
+    while len(unassigned):
         starts = np.cumsum(counts) - counts
         demand = np.bincount(links, weights, minlength=num_links)
         # As in the plain version, the level of a link never falls.
@@ -107,10 +117,10 @@ def _fill_rounds(
         full = np.ones(num_links, dtype=np.bool_)
         full[links[~tight]] = False
         frozen = np.logical_or.reduceat(tight & full[links], starts) | (bounds == flow_level)
-        rates[waiting[frozen]] = flow_level[frozen]
-        stay = ~np.repeat(frozen, counts)
-        spent = weights[~stay] * np.repeat(flow_level[frozen], counts[frozen])
-        capacities = capacities - np.bincount(links[~stay], spent, minlength=num_links)
-        links, weights = links[stay], weights[stay]
-        counts, bounds, waiting = counts[~frozen], bounds[~frozen], waiting[~frozen]
+        rates[unassigned[frozen]] = flow_level[frozen]
+        remaining_pairs = ~np.repeat(frozen, counts)
+        spent = weights[~remaining_pairs] * np.repeat(flow_level[frozen], counts[frozen])
+        capacities = capacities - np.bincount(links[~remaining_pairs], spent, minlength=num_links)
+        links, weights = links[remaining_pairs], weights[remaining_pairs]
+        counts, bounds, unassigned = counts[~frozen], bounds[~frozen], unassigned[~frozen]
     return rates

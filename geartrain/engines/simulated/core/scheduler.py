@@ -1,12 +1,12 @@
-"""The virtual clock: activities (a rank, or a lane of a rank) are threads of which one runs at a time.
+"""Discrete-event scheduler that runs simulated threads one at a time under a virtual clock.
 
-A baton passes to whatever comes first in (virtual time, rank, sequence number): an activity that can go on, a timer, or
-the end of a transfer in the network. Each activity has a clock of its own that runs ahead while it computes; before it
-touches the world (posts a message, looks whether something is done) it lets everything happen that happens before its
-own time. So event times never decrease, no clock is ever moved in retrospect, and the same program gives the same
-history, bit for bit.
+A simulated thread is a rank's main program or one of its background tasks. Control passes to whichever comes first in
+(virtual time, rank, sequence number): a runnable thread, a timer, or the end of a network transfer. Each thread has its
+own clock, which runs ahead while it computes. Before it touches shared state (posting a message, polling for
+completion), it lets all earlier events run. Event times therefore never decrease, no clock is corrected retroactively,
+and runs are bitwise deterministic.
 
-When no activity can go on, the kernel stops with a report of what each waits for: never a hang.
+If no thread can run, the scheduler reports what each one is waiting for instead of hanging.
 """
 
 from __future__ import annotations
@@ -21,48 +21,54 @@ from math import inf
 from typing import Any, Protocol
 
 from geartrain.common.errors import GeartrainError
-from geartrain.common.usercode.stack_frames import Place
-from geartrain.engines.simulated.core.network import Network
+from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.engines.simulated.core.network import FluidNetwork
 
-REAL_WAIT = 30
-"""Real seconds without a switch and without computing after which a run is given up (chosen)."""
-OUTSIDE_WAIT = 5.0
-"""Real seconds without work after which nobody waits for threads outside the simulated world any more (chosen)."""
-OUTSIDE_LOOK = 0.1
-"""Real seconds between two looks for them (chosen)."""
-WORKED = 0.01
-"""Processor seconds that tell a rank that works from one that waits, on a busy host, too (chosen)."""
-POLL = 1e-6
-"""Virtual seconds that looking at something unfinished costs (chosen)."""
-PATIENCE = 64
-"""Looks in a row before a poll skips to the next event."""
-GIVE_UP = 4 * PATIENCE
-"""Looks in a row after which a poll is given up where nothing can happen any more (chosen)."""
-CLOCK_GIVE_UP = 10_000
-"""The same for a poll that watches the clock: it may end by itself, and time passes faster and faster (chosen)."""
-READS = 10_000
-"""Readings of `ctx.clock` at the same moment after which reading takes time (chosen)."""
+HANG_TIMEOUT = 30
+"""Wall-clock seconds without a thread switch or CPU use before a run is aborted (heuristic)."""
+EXTERNAL_TIMEOUT = 5.0
+"""Wall-clock seconds to wait for idle threads outside the simulation (heuristic)."""
+EXTERNAL_POLL_INTERVAL = 0.1
+"""Wall-clock seconds between polls for threads outside the simulation (heuristic)."""
+MIN_BUSY_CPU_SECONDS = 0.01
+"""CPU seconds that distinguish a busy rank from a blocked one, even on a loaded host (heuristic)."""
+POLL_SECONDS = 1e-6
+"""Virtual seconds that an unsuccessful poll takes (heuristic)."""
+POLLS_BEFORE_SKIP = 64
+"""Number of consecutive polls after which the clock skips to the next event."""
+MAX_POLLS = 4 * POLLS_BEFORE_SKIP
+"""Number of consecutive polls that count as a deadlock when no event is pending (heuristic)."""
+MAX_TIMED_POLLS = 10_000
+"""Poll limit for loops that also read the clock (heuristic).
 
-
-Explain = Callable[[BaseException | None, "Activity | None"], BaseException]
-"""Makes the error that a run ends with: from what an activity raised; given (None, activity), because it waits for
-something outside the simulated world; given (None, None), because nobody can go on."""
+Such a loop may time out by itself, so virtual time advances in growing increments.
+"""
+FREE_CLOCK_READS = 10_000
+"""Number of `ctx.clock` reads at one instant after which reads start to take time (heuristic)."""
 
 
-class Stopped(BaseException):
-    """Raised inside activities when the run ends around them; not for user code to catch."""
+ErrorFactory = Callable[[BaseException | None, "Activity | None"], BaseException]
+"""Callback that builds the exception for a failed run.
+
+It receives (error, thread) if a thread raised, (None, thread) if a thread is blocked on something outside the
+simulation, and (None, None) on a deadlock.
+"""
 
 
-class Listener(Protocol):
-    """Who is told that another activity takes over (to swap state that is kept per rank)."""
-
-    def switched(self, activity: Activity) -> None: ...
+class SimulationStopped(BaseException):
+    """Raised in simulated threads to unwind them when the run ends. User code must not catch it."""
 
 
-class Event:
-    """Something that happens once. `describe` says what it is to somebody who wonders why a rank waits for it.
+class SwitchListener(Protocol):
+    """Receives a callback on every thread switch, in order to swap per-rank state."""
 
-    With an `error` it will never happen: whoever waited for it has to say so.
+    def on_switch(self, thread: SimThread) -> None: ...
+
+
+class SimEvent:
+    """A one-shot event in virtual time. `describe` names it in deadlock reports.
+
+    If `error` is set, the awaited operation will never complete and the waiter must report the error.
     """
 
     __slots__ = ("describe", "done", "error", "time", "waiters")
@@ -70,7 +76,7 @@ class Event:
     def __init__(self, describe: Callable[[], str] | str = "an event") -> None:
         self.done = False
         self.time = 0.0
-        self.waiters: list[tuple[Activity, int]] = []
+        self.waiters: list[tuple[SimThread, int]] = []
         self.error: Exception | None = None
         self.describe = describe
 
@@ -78,217 +84,220 @@ class Event:
         return self.describe if isinstance(self.describe, str) else self.describe()
 
 
-class Activity:
-    """A thread under the baton.
+class SimThread:
+    """A thread that runs under the scheduler and has its own virtual clock.
 
     Attributes:
-        rank: the rank it belongs to.
-        name: "" for the rank's main program, else the lane's name.
-        now: its own clock, in virtual seconds; never behind the kernel's.
-        host: where its host stands, on a device with two lanes; never ahead of `now`.
-        waits_for: what it stands still for, None while it can go on.
-        state: what belongs to it and is nobody's business here.
-        early: called with the time at which it goes on, as soon as that is known: whoever computes for it elsewhere can
-            begin at once, while it still waits for its turn.
-        places: where the program stood that it acts for when it last called for something, or, called with True, where
-            it stands now; None where its own thread is the program.
-        calls: how often it has called into the simulated world.
-        alone: whether no other thread of its program could call into the simulated world, too.
+        rank: The rank that owns the thread.
+        name: Name of the background task, or "" for the rank's main program.
+        now: The thread's clock in virtual seconds; never behind the scheduler's.
+        host_time: The host clock on a device with asynchronous launches; never ahead of `now`.
+        waits_for: The event it is blocked on, or None if it is runnable.
+        state: Per-thread data, opaque to the scheduler.
+        on_wake_scheduled: Called with the wake-up time as soon as it is known, so that a process that computes for this
+            thread can resume before the thread is scheduled.
+        get_stack: Returns the call stack of the proxied program at its last request or, when called with True, its
+            current stack. None if this thread runs the program itself.
+        calls: Number of calls it has made into the simulator.
+        single_threaded: Whether its program has no other thread that could call into the simulator.
     """
 
     __slots__ = (
-        "alone",
         "calls",
         "daemon",
-        "early",
         "ended",
         "error",
-        "host",
+        "get_stack",
+        "host_time",
         "lock",
         "name",
         "now",
-        "places",
+        "on_wake_scheduled",
+        "os_thread",
         "polls",
+        "polls_at_last_read",
         "rank",
-        "read_at",
         "read_time",
         "reads",
         "result",
+        "single_threaded",
         "state",
-        "thread",
-        "token",
         "waits_for",
+        "wake_token",
     )
 
     def __init__(self, rank: int, name: str, daemon: bool) -> None:
         self.rank, self.name, self.daemon = rank, name, daemon
-        self.now = self.host = 0.0
+        self.now = self.host_time = 0.0
         self.lock = threading.Lock()
         self.lock.acquire()
-        self.token = 0
+        self.wake_token = 0
         self.calls = 0
-        self.polls = 0  # looks in vain since it last computed or waited
-        self.read_at = -PATIENCE  # how many there were when it last read the clock
-        self.read_time, self.reads = -1.0, 0  # when it last read its own clock, and how often at that moment
-        self.waits_for: Event | None = None
-        self.ended = Event(f"the end of lane {name!r} of rank {rank}")
+        self.polls = 0  # unsuccessful polls since it last computed or waited
+        self.polls_at_last_read = -POLLS_BEFORE_SKIP
+        self.read_time, self.reads = -1.0, 0  # time of the last `local_time` call, and calls at that time
+        self.waits_for: SimEvent | None = None
+        self.ended = SimEvent(f"the end of lane {name!r} of rank {rank}")
         self.error: BaseException | None = None
         self.result: Any = None
         self.state: Any = None
-        self.early: Callable[[float], None] | None = None
-        self.places: Callable[[bool], Sequence[Place]] | None = None
-        self.alone = True
-        self.thread: threading.Thread
+        self.on_wake_scheduled: Callable[[float], None] | None = None
+        self.get_stack: Callable[[bool], Sequence[SourceLocation]] | None = None
+        self.single_threaded = True
+        self.os_thread: threading.Thread
 
     def __repr__(self) -> str:
         return f"rank {self.rank}" + (f" lane {self.name}" if self.name else "")
 
 
-class _Current(threading.local):
-    activity: Activity | None = None
+class _CurrentThread(threading.local):
+    thread: SimThread | None = None
 
 
-_current = _Current()
+_current = _CurrentThread()
 
 
-def current_activity() -> Activity | None:
-    """The activity that the calling thread is, or None."""
-    return _current.activity
+def current_sim_thread() -> SimThread | None:
+    """Return the caller's `SimThread`, or None outside the simulation."""
+    return _current.thread
 
 
-class Kernel:
-    """Runs activities under one virtual clock.
+class Scheduler:
+    """Runs simulated threads one at a time under a shared virtual clock.
 
     Args:
-        network: asked for the next end of a transfer; its clock is the kernel's.
-        explain: makes the error of a run that fails, while all activities still stand where they stood.
+        network: Supplies transfer completion events. It shares the scheduler's clock.
+        explain: Builds the exception for a failed run, before any thread is unwound.
     """
 
-    def __init__(self, network: Network, explain: Explain) -> None:
+    def __init__(self, network: FluidNetwork, explain: ErrorFactory) -> None:
         self.network = network
         self._explain = explain
         self.now = 0.0
-        self.activities: list[Activity] = []
-        self.listener: Listener | None = None
-        self.running: Activity | None = None
+        self.threads: list[SimThread] = []
+        self.listener: SwitchListener | None = None
+        self.running: SimThread | None = None
         self.failure: BaseException | None = None
         self.stopping = False
         self.switches = 0
-        self.worked: Callable[[], float] = time.process_time
-        """Processor seconds that the run has taken so far: they tell a rank that computes from one that waits."""
-        self.worked_outside: Callable[[], float] = time.process_time
-        """The same for the programs alone that activities act for elsewhere: what waiting for them takes is no work."""
-        self.look_outside: Callable[[float], bool] | None = None
-        """Waits so many real seconds for a new activity from outside; whether there is one."""
-        self.ending: Callable[[], None] | None = None
-        """Called when the run is over and before its activities are taken down."""
+        self.cpu_time: Callable[[], float] = time.process_time
+        """Returns the CPU seconds used by the run, to distinguish busy ranks from blocked ones."""
+        self.external_cpu_time: Callable[[], float] = time.process_time
+        """Returns the CPU seconds used by proxied programs only, excluding the cost of waiting for them."""
+        self.poll_external: Callable[[float], bool] | None = None
+        """Waits up to the given wall-clock seconds for a new external thread; returns whether one came."""
+        self.on_shutdown: Callable[[], None] | None = None
+        """Called when the run ends, before its threads are unwound."""
         self._queue: list[tuple[float, int, int, Any, int]] = []
-        self._planned: list[tuple[float, int, Callable[[], None]]] = []
-        self._planned_next = inf
+        self._passive_timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._next_passive_time = inf
         self._sequence = 0
-        self._outside: list[tuple[Activity, Callable[[], bool]]] = []
-        self._killed: list[Activity] = []
-        self._alive = 0
+        self._external_waiters: list[tuple[SimThread, Callable[[], bool]]] = []
+        self._killed: list[SimThread] = []
+        self._num_alive = 0
         self._finished = threading.Lock()
         self._finished.acquire()
 
-    # --- activities -------------------------------------------------------------------------------------------------
+    # --- threads ---
 
-    def add(self, rank: int, name: str, body: Callable[[], Any], *, daemon: bool = False, now: float = 0.0) -> Activity:
-        """A new activity that starts at virtual time `now`. Its thread exists at once and waits for the baton."""
-        activity = Activity(rank, name, daemon)
-        activity.now = activity.host = now
-        activity.thread = threading.Thread(target=self._run, args=(activity, body), daemon=True, name=repr(activity))
-        self.activities.append(activity)
-        self._alive += not daemon
-        self._push(now, activity)
-        activity.thread.start()
-        return activity
+    def add_thread(
+        self, rank: int, name: str, body: Callable[[], Any], *, daemon: bool = False, now: float = 0.0
+    ) -> SimThread:
+        """Create a thread that starts at virtual time `now`. Its OS thread blocks until scheduled."""
+        thread = SimThread(rank, name, daemon)
+        thread.now = thread.host_time = now
+        thread.os_thread = threading.Thread(target=self._run, args=(thread, body), daemon=True, name=repr(thread))
+        self.threads.append(thread)
+        self._num_alive += not daemon
+        self._push(now, thread)
+        thread.os_thread.start()
+        return thread
 
-    def _run(self, activity: Activity, body: Callable[[], Any]) -> None:
-        _current.activity = activity
-        activity.lock.acquire()
+    def _run(self, thread: SimThread, body: Callable[[], Any]) -> None:
+        _current.thread = thread
+        thread.lock.acquire()
         try:
             if not self.stopping:
-                self._announce(activity)
-                activity.result = body()
-        except Stopped:
+                self._notify_switch(thread)
+                thread.result = body()
+        except SimulationStopped:
             pass
         except BaseException as error:
-            activity.error = error
-            self._fail(error, activity)
+            thread.error = error
+            self._fail(error, thread)
         try:
-            self._leave(activity)
-        except BaseException as error:  # nobody else would hand the baton on
-            activity.error = error
-            self._fail(error, activity)
+            self._exit_thread(thread)
+        except BaseException as error:  # no other thread would release the scheduler lock
+            thread.error = error
+            self._fail(error, thread)
 
-    def _leave(self, activity: Activity) -> None:
+    def _exit_thread(self, thread: SimThread) -> None:
         if self.stopping:
             return
         try:
             self.sync()
-        except Stopped:
+        except SimulationStopped:
             return
-        self._alive -= not activity.daemon
-        self.fire(activity.ended)
-        if activity.name and activity.error is None:
-            self.activities.remove(activity)  # a program may spawn lanes as long as it runs
-        if self._alive == 0:
+        self._num_alive -= not thread.daemon
+        self.fire(thread.ended)
+        if thread.name and thread.error is None:
+            self.threads.remove(thread)  # a program may spawn any number of background tasks
+        if self._num_alive == 0:
             self._stop(None)
             return
-        following = self._next()
-        if following is not None:
-            self._pass_to(following)
+        next_thread = self._next_thread()
+        if next_thread is not None:
+            self._hand_off(next_thread)
 
     def run(self) -> None:
-        """Hand the baton to the first activity and wait until all are done. Ctrl-C stops them and is raised again."""
+        """Run all threads to completion. Ctrl-C stops them and is re-raised."""
         try:
-            following = self._next()
-            if following is not None:
-                self._pass_to(following)
-            self._watch()
+            next_thread = self._next_thread()
+            if next_thread is not None:
+                self._hand_off(next_thread)
+            self._wait_until_finished()
         except KeyboardInterrupt as interrupt:
             self.failure = interrupt
         self.stopping = True
-        if self.ending is not None:
-            self.ending()
-        for activity in [*self.activities, *self._killed]:
-            if activity.thread.is_alive():
-                self._end(activity)
+        if self.on_shutdown is not None:
+            self.on_shutdown()
+        for thread in [*self.threads, *self._killed]:
+            if thread.os_thread.is_alive():
+                self._join_thread(thread)
         if self.failure is not None:
             raise self.failure
 
-    def _watch(self) -> None:
-        """Wait for the end.
-
-        Notice when the rank that holds the baton waits for something outside the simulated world.
-        """
-        seen, quiet = (-1, 0.0), 0
+    def _wait_until_finished(self) -> None:
+        """Wait for the run to end, and fail it if the running thread blocks outside the simulation."""
+        last_progress, idle_seconds = (-1, 0.0), 0
         while not self._finished.acquire(timeout=1.0):
-            now = (self.switches, self.worked())
-            quiet = quiet + 1 if now[0] == seen[0] and now[1] - seen[1] < WORKED else 0
-            seen = now
-            if quiet >= REAL_WAIT:
+            now = (self.switches, self.cpu_time())
+            idle_seconds = (
+                idle_seconds + 1
+                if now[0] == last_progress[0] and now[1] - last_progress[1] < MIN_BUSY_CPU_SECONDS
+                else 0
+            )
+            last_progress = now
+            if idle_seconds >= HANG_TIMEOUT:
                 self._fail(None, self.running)
 
-    def _end(self, activity: Activity) -> None:
-        """Let a thread that stands still unwind. The one that holds the baton sees `stopping` at its next charge."""
-        if activity.lock.locked():
+    def _join_thread(self, thread: SimThread) -> None:
+        """Unwind and join a blocked thread. A running thread sees `stopping` at its next charge."""
+        if thread.lock.locked():
             with contextlib.suppress(RuntimeError):
-                activity.lock.release()
-        activity.thread.join(timeout=1.0)
-        if activity.thread.is_alive():  # it runs on without touching the simulated world: stop it at its next bytecode
-            ident = ctypes.c_ulong(activity.thread.ident or 0)
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(Stopped))
-            activity.thread.join(timeout=9.0)
+                thread.lock.release()
+        thread.os_thread.join(timeout=1.0)
+        if thread.os_thread.is_alive():  # it never calls the simulator: interrupt it at its next bytecode
+            ident = ctypes.c_ulong(thread.os_thread.ident or 0)
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(SimulationStopped))
+            thread.os_thread.join(timeout=9.0)
 
-    def _fail(self, error: BaseException | None, activity: Activity | None) -> None:
+    def _fail(self, error: BaseException | None, thread: SimThread | None) -> None:
         if self.stopping:
             return
         try:
-            failure = self._explain(error, activity)
-        except BaseException as fault:  # whatever it is: without an end, all others would wait for ever
+            failure = self._explain(error, thread)
+        except BaseException as fault:  # the run must stop regardless, or all other threads would hang
             failure = error or fault
         self._stop(failure)
 
@@ -301,231 +310,239 @@ class Kernel:
 
     # --- the clock --------------------------------------------------------------------------------------------------
 
-    def me(self) -> Activity:
-        """The calling activity."""
-        activity = _current.activity
-        if activity is None:
+    def current_thread(self) -> SimThread:
+        """Return the caller's `SimThread`. Raises `GeartrainError` if it has none."""
+        thread = _current.thread
+        if thread is None:
             raise GeartrainError(
                 "a thread that is not a rank called into the simulated cluster; start threads with ctx.spawn"
             )
-        activity.calls += 1
-        return activity
+        thread.calls += 1
+        return thread
 
     def charge(self, seconds: float) -> None:
-        """The calling activity computes for a while."""
+        """Advance the calling thread's clock by `seconds` of computation."""
         if self.stopping:
-            raise Stopped
-        activity = _current.activity
-        if activity is not None:
-            activity.now += seconds
-            activity.polls = 0
+            raise SimulationStopped
+        thread = _current.thread
+        if thread is not None:
+            thread.now += seconds
+            thread.polls = 0
 
-    def sync(self) -> Activity:
-        """Let everything happen that comes before the calling activity's own time; returns the activity."""
+    def sync(self) -> SimThread:
+        """Run all events that precede the calling thread's clock, and return the thread."""
         if self.stopping:
-            raise Stopped
-        activity = self.me()
-        if activity.now > self.now:
+            raise SimulationStopped
+        thread = self.current_thread()
+        if thread.now > self.now:
             queue = self._queue
-            soonest = min(queue[0][0] if queue else inf, self._planned_next)
-            if soonest <= activity.now or self.network.next_event() <= activity.now:
-                self._push(activity.now, activity)
-                self._switch(activity)
+            next_time = min(queue[0][0] if queue else inf, self._next_passive_time)
+            if next_time <= thread.now or self.network.next_event() <= thread.now:
+                self._push(thread.now, thread)
+                self._switch(thread)
             else:
-                self.now = activity.now
-        return activity
+                self.now = thread.now
+        return thread
 
-    def at(self, when: float, callback: Callable[[], None]) -> None:
-        """Call `callback` when the clock is at `when` (not before now), whoever holds the baton then."""
+    def call_at(self, when: float, callback: Callable[[], None]) -> None:
+        """Schedule `callback` for virtual time `when` (>= now). It runs on whichever thread is active."""
         assert when >= self.now, f"an event at {when} would lie before now = {self.now}"
         self._sequence += 1
         heapq.heappush(self._queue, (when, -1, self._sequence, callback, 0))
 
-    def plan(self, when: float, callback: Callable[[], None]) -> None:
-        """Like `at`, for what happens whether the ranks do anything or not.
+    def call_at_passive(self, when: float, callback: Callable[[], None]) -> None:
+        """Schedule a callback that is independent of the ranks, such as an injected fault.
 
-        It keeps nobody going: where nothing else can happen any more, the run stands still although this is to come.
+        Unlike with `call_at`, the pending callback does not prevent a deadlock from being reported.
         """
         self._sequence += 1
-        heapq.heappush(self._planned, (when, self._sequence, callback))
-        self._planned_next = self._planned[0][0]
+        heapq.heappush(self._passive_timers, (when, self._sequence, callback))
+        self._next_passive_time = self._passive_timers[0][0]
 
     def stop(self, failure: BaseException) -> None:
-        """End the run now, with this error; for callbacks."""
+        """Abort the run with `failure`. Intended for timer callbacks."""
         self._stop(failure)
 
     def kill(self, rank: int) -> None:
-        """All activities of a rank stand still for good; for callbacks. Their threads unwind when the run ends."""
-        gone = [activity for activity in self.activities if activity.rank == rank]
-        for activity in gone:
-            activity.token += 1  # whoever would wake it finds another one
-            self._alive -= not (activity.daemon or activity.ended.done)
-            self.activities.remove(activity)
-        self._killed += gone
+        """Suspend all threads of a rank until the run ends. Intended for timer callbacks."""
+        killed = [thread for thread in self.threads if thread.rank == rank]
+        for thread in killed:
+            thread.wake_token += 1  # invalidates pending wake-ups
+            self._num_alive -= not (thread.daemon or thread.ended.done)
+            self.threads.remove(thread)
+        self._killed += killed
 
-    def fire(self, event: Event) -> None:
-        """The event happens now; whoever waits for it can go on."""
+    def fire(self, event: SimEvent) -> None:
+        """Complete `event` at the current time and wake its waiters."""
         event.done = True
         event.time = self.now
-        for activity, token in event.waiters:
-            if activity.token == token:
-                activity.token += 1
-                goes_on = max(self.now, activity.now)
-                self._push(goes_on, activity)
-                if activity.early is not None:
-                    activity.early(goes_on)
+        for thread, token in event.waiters:
+            if thread.wake_token == token:
+                thread.wake_token += 1
+                wake_time = max(self.now, thread.now)
+                self._push(wake_time, thread)
+                if thread.on_wake_scheduled is not None:
+                    thread.on_wake_scheduled(wake_time)
         event.waiters.clear()
 
-    def wait(self, event: Event, deadline: float | None = None) -> bool:
-        """Stand still until the event has happened; False if the deadline came first (nothing is cancelled then).
+    def wait(self, event: SimEvent, deadline: float | None = None) -> bool:
+        """Block until `event` fires. Return False, cancelling nothing, if `deadline` passes first.
 
-        A clock that is ahead stays where it is if the event happens before it: no need to let the others catch up
-        first.
+        If the event fires before the thread's own time, its clock stays unchanged, so no prior `sync` is needed.
         """
         if self.stopping:
-            raise Stopped
-        activity = self.me()
+            raise SimulationStopped
+        thread = self.current_thread()
         if event.done:
-            activity.polls = 0
+            thread.polls = 0
             return True
-        if deadline is not None and deadline <= activity.now:
+        if deadline is not None and deadline <= thread.now:
             self.sync()
             if not event.done:
-                self.look(f"waits for {event}, but not at all")
+                self.count_failed_poll(f"waits for {event}, with an expired deadline")
             return event.done
-        activity.polls = 0
-        event.waiters.append((activity, activity.token))
+        thread.polls = 0
+        event.waiters.append((thread, thread.wake_token))
         if deadline is not None:
-            self._push(deadline, activity)
-        activity.waits_for = event
-        self._switch(activity)
-        activity.waits_for = None
-        activity.token += 1
+            self._push(deadline, thread)
+        thread.waits_for = event
+        self._switch(thread)
+        thread.waits_for = None
+        thread.wake_token += 1
         return event.done
 
-    def poll(self, event: Event) -> bool:
-        """Whether the event has happened. Looking in vain costs time, so that a loop that looks makes progress."""
-        activity = self.sync()
+    def poll(self, event: SimEvent) -> bool:
+        """Return whether `event` has fired. A failed poll takes time, so that busy loops make progress."""
+        thread = self.sync()
         if event.done:
-            activity.polls = 0
+            thread.polls = 0
             return True
-        self.idle(f"looking in vain for {event}")
+        self.back_off(f"polling for {event}")
         return event.done
 
     def read_clock(self) -> float:
-        """The calling activity's time. Reading costs a little, more and more where a program does nothing but read."""
-        activity = self.me()
-        activity.polls += 1
-        activity.read_at = activity.polls
-        activity.now += _creeping(activity.polls)
-        return activity.now
+        """Return the calling thread's time. Each read has a small cost that grows in a busy loop."""
+        thread = self.current_thread()
+        thread.polls += 1
+        thread.polls_at_last_read = thread.polls
+        thread.now += _clock_read_seconds(thread.polls)
+        return thread.now
 
-    def own_time(self) -> float:
-        """The calling activity's time, for nothing; where a program does nothing but read it, time passes all the same.
+    def local_time(self) -> float:
+        """Return the calling thread's time, normally without advancing it.
 
-        Others get on then, too: it may be one of them that the program looks for.
+        If the program spins on the clock, time does advance and other threads run, since it may be waiting for one of
+        them.
         """
-        activity = self.me()
-        if activity.now != activity.read_time:
-            activity.read_time, activity.reads = activity.now, 0
-        activity.reads += 1
-        activity.read_at = activity.polls
-        if activity.reads > READS:
-            activity.now += _creeping(activity.reads - READS)
-            activity.read_time = activity.now
+        thread = self.current_thread()
+        if thread.now != thread.read_time:
+            thread.read_time, thread.reads = thread.now, 0
+        thread.reads += 1
+        thread.polls_at_last_read = thread.polls
+        if thread.reads > FREE_CLOCK_READS:
+            thread.now += _clock_read_seconds(thread.reads - FREE_CLOCK_READS)
+            thread.read_time = thread.now
             self.sync()
-        return activity.now
+        return thread.now
 
-    def look(self, what: str) -> None:
-        """The calling activity looked in vain, which is free as long as it does not do so again and again."""
-        activity = self.me()
-        activity.polls += 1
-        if activity.polls > PATIENCE:
-            self.idle(what)
+    def count_failed_poll(self, description: str) -> None:
+        """Count an unsuccessful poll, which takes no time unless it is repeated many times."""
+        thread = self.current_thread()
+        thread.polls += 1
+        if thread.polls > POLLS_BEFORE_SKIP:
+            self.back_off(description)
 
-    def idle(self, what: str) -> None:
-        """The calling activity looked in vain: pass a little time, or after many looks go to the next event.
+    def back_off(self, description: str) -> None:
+        """Advance time after an unsuccessful poll, skipping to the next event after many polls.
 
-        Others that look in vain are no event. Where nobody does anything else, and nobody watches the clock, that is a
-        standstill.
+        Polls by other threads do not count as events. If all threads only poll and none reads the clock, the run is
+        deadlocked.
         """
-        activity = self.me()
-        activity.polls += 1
-        looks = activity.polls
-        if looks > PATIENCE:
-            soonest, lookers = self._soonest()
-            watched = any(_watches(other) for other in (activity, *lookers))
-            if soonest < inf:
-                activity.now = max(activity.now, soonest)
-            elif looks > (CLOCK_GIVE_UP if watched else GIVE_UP):
-                self.wait(Event(f"{what}, though nothing else can happen"))
-            elif _watches(activity):
-                activity.now += POLL * 2 ** min((looks - PATIENCE) // 16, 20)
+        thread = self.current_thread()
+        thread.polls += 1
+        num_polls = thread.polls
+        if num_polls > POLLS_BEFORE_SKIP:
+            next_time, pollers = self._next_progress()
+            has_timeout = any(_polls_with_timeout(other) for other in (thread, *pollers))
+            if next_time < inf:
+                thread.now = max(thread.now, next_time)
+            elif num_polls > (MAX_TIMED_POLLS if has_timeout else MAX_POLLS):
+                self.wait(SimEvent(f"{description}, though nothing else can happen"))
+            elif _polls_with_timeout(thread):
+                thread.now += POLL_SECONDS * 2 ** min((num_polls - POLLS_BEFORE_SKIP) // 16, 20)
             else:
-                activity.now = max([activity.now, *(other.now for other in lookers)])
-        activity.now += POLL
+                thread.now = max([thread.now, *(other.now for other in pollers)])
+        thread.now += POLL_SECONDS
         self.sync()
-        activity.polls = looks
+        thread.polls = num_polls
 
-    def _soonest(self) -> tuple[float, list[Activity]]:
-        """When something happens that is not just another look in vain, and who will look."""
-        soonest, lookers = self.network.next_event(), []
+    def _next_progress(self) -> tuple[float, list[SimThread]]:
+        """Return the time of the next event other than a poll, and the threads that are busy-polling."""
+        next_time, pollers = self.network.next_event(), []
         for when, _, _, item, token in self._queue:
-            if not isinstance(item, Activity):
-                soonest = min(soonest, when)
-            elif item.token == token:
-                if item.polls > PATIENCE:
-                    lookers.append(item)
+            if not isinstance(item, SimThread):
+                next_time = min(next_time, when)
+            elif item.wake_token == token:
+                if item.polls > POLLS_BEFORE_SKIP:
+                    pollers.append(item)
                 else:
-                    soonest = min(soonest, when)
-        return soonest, lookers
+                    next_time = min(next_time, when)
+        return next_time, pollers
 
-    # --- the world outside -------------------------------------------------------------------------------------------
+    # --- external events ---
 
-    def stand_outside(self, has_come: Callable[[], bool]) -> None:
-        """The calling activity waits for something that is no event of the simulated world; others go on meanwhile."""
-        activity = self.me()
-        self._outside.append((activity, has_come))
-        self._switch(activity)
+    def wait_external(self, is_ready: Callable[[], bool]) -> None:
+        """Block the calling thread on a condition outside the simulation while other threads run."""
+        thread = self.current_thread()
+        self._external_waiters.append((thread, is_ready))
+        self._switch(thread)
 
-    def _come_in(self) -> None:
-        """Let those go on for which something has come from outside."""
-        for entry in [entry for entry in self._outside if entry[1]()]:
-            self._outside.remove(entry)
+    def _wake_external_waiters(self) -> None:
+        """Wake the threads whose external condition has become true."""
+        for entry in [entry for entry in self._external_waiters if entry[1]()]:
+            self._external_waiters.remove(entry)
             self._push(max(self.now, entry[0].now), entry[0])
 
-    def _await_outside(self) -> bool:
-        """Wait, in real time, for something from outside when nothing else can happen; False if nothing comes."""
-        if not self._outside and all(activity.alone for activity in self.activities):
+    def _block_on_external(self) -> bool:
+        """Wait in real time for external input when no event is pending. Return False on timeout."""
+        if not self._external_waiters and all(thread.single_threaded for thread in self.threads):
             return False
-        worked, quiet = self.worked_outside(), 0.0
-        while quiet < OUTSIDE_WAIT and not self.stopping:
-            if self.look_outside is not None and self.look_outside(OUTSIDE_LOOK):
+        cpu_time, idle_seconds = self.external_cpu_time(), 0.0
+        while idle_seconds < EXTERNAL_TIMEOUT and not self.stopping:
+            if self.poll_external is not None and self.poll_external(EXTERNAL_POLL_INTERVAL):
                 return True
-            self._come_in()
+            self._wake_external_waiters()
             if self._queue:
                 return True
-            now = self.worked_outside()
-            worked, quiet = (now, 0.0) if now - worked >= WORKED else (worked, quiet + OUTSIDE_LOOK)
+            now = self.external_cpu_time()
+            cpu_time, idle_seconds = (
+                (now, 0.0)
+                if now - cpu_time >= MIN_BUSY_CPU_SECONDS
+                else (cpu_time, idle_seconds + EXTERNAL_POLL_INTERVAL)
+            )
         return False
 
-    # --- the baton --------------------------------------------------------------------------------------------------
+    # --- thread switching ---
 
-    def _push(self, when: float, activity: Activity) -> None:
+    def _push(self, when: float, thread: SimThread) -> None:
         self._sequence += 1
-        heapq.heappush(self._queue, (when, activity.rank, self._sequence, activity, activity.token))
+        heapq.heappush(self._queue, (when, thread.rank, self._sequence, thread, thread.wake_token))
 
-    def _next(self) -> Activity | None:
-        """The activity whose turn it is; runs timers and ends transfers on the way. None: nobody can go on."""
+    def _next_thread(self) -> SimThread | None:
+        """Process timers and transfers until a thread is runnable. Return it, or None if there is none."""
         queue, network = self._queue, self.network
         while True:
-            if self._outside:
-                self._come_in()
+            if self._external_waiters:
+                self._wake_external_waiters()
             if self.stopping:
                 return None
             when = queue[0][0] if queue else inf
-            if self._planned_next <= when and self._planned_next <= network.next_event() and self._something_comes():
-                self._run_planned()
+            if (
+                self._next_passive_time <= when
+                and self._next_passive_time <= network.next_event()
+                and self._has_pending_events()
+            ):
+                self._run_passive_timer()
                 continue
             if when > self.now:
                 transfer = network.next_event()
@@ -534,13 +551,13 @@ class Kernel:
                     network.advance(transfer)
                     continue
             if not queue:
-                if self._await_outside():
+                if self._block_on_external():
                     continue
                 self._fail(None, None)
                 return None
             when, _, _, item, token = heapq.heappop(queue)
-            if isinstance(item, Activity):
-                if item.token != token:
+            if isinstance(item, SimThread):
+                if item.wake_token != token:
                     continue
                 self.now = max(self.now, when)
                 item.now = max(item.now, when)
@@ -548,44 +565,44 @@ class Kernel:
             self.now = max(self.now, when)
             item()
 
-    def _something_comes(self) -> bool:
-        """Whether anything can happen but what is planned."""
+    def _has_pending_events(self) -> bool:
+        """Return whether any event other than a passive timer is pending."""
         return bool(self._queue) or self.network.next_event() < inf
 
-    def _run_planned(self) -> None:
-        when, _, callback = heapq.heappop(self._planned)
-        self._planned_next = self._planned[0][0] if self._planned else inf
+    def _run_passive_timer(self) -> None:
+        when, _, callback = heapq.heappop(self._passive_timers)
+        self._next_passive_time = self._passive_timers[0][0] if self._passive_timers else inf
         self.now = max(self.now, when)
         callback()
 
-    def _switch(self, me: Activity) -> None:
-        following = self._next()
-        if following is me:
-            me.token += 1
+    def _switch(self, current: SimThread) -> None:
+        next_thread = self._next_thread()
+        if next_thread is current:
+            current.wake_token += 1
             return
-        if following is not None:
-            self._pass_to(following)
-        me.lock.acquire()
+        if next_thread is not None:
+            self._hand_off(next_thread)
+        current.lock.acquire()
         if self.stopping:
-            raise Stopped
-        self._announce(me)
+            raise SimulationStopped
+        self._notify_switch(current)
 
-    def _pass_to(self, activity: Activity) -> None:
+    def _hand_off(self, thread: SimThread) -> None:
         self.switches += 1
-        self.running = activity
-        activity.token += 1
-        activity.lock.release()
+        self.running = thread
+        thread.wake_token += 1
+        thread.lock.release()
 
-    def _announce(self, activity: Activity) -> None:
+    def _notify_switch(self, thread: SimThread) -> None:
         if self.listener is not None:
-            self.listener.switched(activity)
+            self.listener.on_switch(thread)
 
 
-def _creeping(reads: int) -> float:
-    """Virtual seconds that a reading of the clock takes: next to nothing, and more after many in a row."""
-    return POLL / 10 * 2.0 ** min(max(0, reads - PATIENCE), 14)
+def _clock_read_seconds(reads: int) -> float:
+    """Return the virtual seconds of one clock read: tiny at first, more after many consecutive reads."""
+    return POLL_SECONDS / 10 * 2.0 ** min(max(0, reads - POLLS_BEFORE_SKIP), 14)
 
 
-def _watches(activity: Activity) -> bool:
-    """Whether an activity that looks in vain reads the clock between its looks, so that it may end by itself."""
-    return 0 <= activity.polls - activity.read_at <= PATIENCE
+def _polls_with_timeout(thread: SimThread) -> bool:
+    """Return whether a polling thread also reads the clock, so that its loop may time out."""
+    return 0 <= thread.polls - thread.polls_at_last_read <= POLLS_BEFORE_SKIP

@@ -1,13 +1,13 @@
-"""The time of one rank with a GPU: the host launches, streams run what was launched, each in order, side by side.
+"""Timing model of CUDA streams: the host launches work, and streams run it concurrently.
 
-    host  += what launching takes
+    host  += launch overhead
     start  = max(host, end of the stream's work so far)
-    end    = start + seconds, on an engine of its own              copies, communication
-             the earliest time by which `seconds` were free        computing
+    end    = start + seconds, on a dedicated engine                copies, communication
+             the earliest time by which `seconds` were free        compute kernels
 
-Kernels that compute share one engine: a kernel is priced for the whole device, so two of them side by side take as long
-as one after the other. What was launched first comes first; a later one takes the time that is left between. A stream
-of high priority goes before: it begins at once, and what it takes from others is made up for by the next of them.
+Each stream runs in order. Compute kernels share one engine: kernel times assume the full device, so two concurrent
+kernels take as long as two consecutive ones. Earlier launches have precedence and later ones fill the gaps. A
+high-priority stream starts immediately, and the time it preempts is added to the next normal kernel.
 """
 
 from __future__ import annotations
@@ -17,151 +17,154 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-COMPUTE = "compute"
-"""The engine that all kernels share."""
+COMPUTE_ENGINE = "compute"
+"""Name of the GPU engine that all compute kernels share."""
 
 
-_KEPT = 64  # pieces before those of the past are dropped
+_MAX_INTERVALS = 64  # above this count, past intervals are dropped
 
 
 @dataclass(slots=True)
-class _Engine:
-    """When an engine is taken: (from, to), in order, apart from each other. `owed` is still to be made up for."""
+class _GpuEngine:
+    """The busy time of one GPU engine, as sorted, disjoint (start, end) intervals.
 
-    taken: list[tuple[float, float]] = field(default_factory=list)
-    owed: float = 0.0
+    `preempted_seconds` is time lost to high-priority work, which is added to the next reservation.
+    """
 
-    def take(self, ready: float, seconds: float, now: float) -> float:
-        """Use what is free from `ready` on until `seconds` are used up; when that is.
+    busy_intervals: list[tuple[float, float]] = field(default_factory=list)
+    preempted_seconds: float = 0.0
 
-        Nobody asks for times before `now` any more.
+    def reserve(self, ready: float, seconds: float, now: float) -> float:
+        """Reserve `seconds` of free engine time from `ready` on, and return the end time.
+
+        Intervals that end before `now` may be discarded.
         """
-        taken = self.taken
+        intervals = self.busy_intervals
         if not seconds:
             return ready
-        seconds, self.owed = seconds + self.owed, 0.0
-        if taken and taken[-1][1] > ready:
-            return self._between(ready, seconds)
+        seconds, self.preempted_seconds = seconds + self.preempted_seconds, 0.0
+        if intervals and intervals[-1][1] > ready:
+            return self._fill_gaps(ready, seconds)
         end = ready + seconds
-        if taken and taken[-1][1] == ready:
-            taken[-1] = (taken[-1][0], end)
+        if intervals and intervals[-1][1] == ready:
+            intervals[-1] = (intervals[-1][0], end)
         else:
-            taken.append((ready, end))
-            if len(taken) > _KEPT:
-                del taken[: bisect.bisect_right(taken, now, key=lambda piece: piece[1])]
+            intervals.append((ready, end))
+            if len(intervals) > _MAX_INTERVALS:
+                del intervals[: bisect.bisect_right(intervals, now, key=lambda interval: interval[1])]
         return end
 
-    def _between(self, ready: float, seconds: float) -> float:
-        taken, time, left, begin = self.taken, ready, seconds, ready
-        first = last = bisect.bisect_left(taken, ready, key=lambda piece: piece[1])
-        while last < len(taken) and taken[last][0] - time < left:
-            start, stop = taken[last]
-            left -= max(0.0, start - time)
+    def _fill_gaps(self, ready: float, seconds: float) -> float:
+        intervals, time, remaining, begin = self.busy_intervals, ready, seconds, ready
+        first = last = bisect.bisect_left(intervals, ready, key=lambda interval: interval[1])
+        while last < len(intervals) and intervals[last][0] - time < remaining:
+            start, stop = intervals[last]
+            remaining -= max(0.0, start - time)
             begin, time = min(begin, start), max(time, stop)
             last += 1
-        taken[first:last] = [(begin, time + left)]
-        return time + left
+        intervals[first:last] = [(begin, time + remaining)]
+        return time + remaining
 
-    def take_first(self, ready: float, seconds: float) -> float:
-        """Use it from `ready` on, whoever has it."""
-        taken, begin, end = self.taken, ready, ready + seconds
-        first = last = bisect.bisect_left(taken, ready, key=lambda piece: piece[1])
+    def preempt(self, ready: float, seconds: float) -> float:
+        """Reserve the engine from `ready` on, preempting other work, and return the end time."""
+        intervals, begin, end = self.busy_intervals, ready, ready + seconds
+        first = last = bisect.bisect_left(intervals, ready, key=lambda interval: interval[1])
         latest = end
-        while last < len(taken) and taken[last][0] < end:
-            start, stop = taken[last]
-            self.owed += min(end, stop) - max(ready, start)
+        while last < len(intervals) and intervals[last][0] < end:
+            start, stop = intervals[last]
+            self.preempted_seconds += min(end, stop) - max(ready, start)
             begin, latest = min(begin, start), max(latest, stop)
             last += 1
-        taken[first:last] = [(begin, latest)]
+        intervals[first:last] = [(begin, latest)]
         return end
 
 
-Stream = tuple[int, int]
+StreamKey = tuple[int, int]
 """(index of the device, number of the stream); number 0 is the device's default stream."""
 
 
-class Clock(Protocol):
-    """Where the program stands, in seconds on the run's time."""
+class HostClock(Protocol):
+    """The host's current virtual time, in seconds."""
 
     now: float
 
 
-class Streams:
-    """The clocks of one rank with GPUs.
+class GpuTimeline:
+    """Tracks the virtual time of one rank's host and CUDA streams.
 
     Args:
-        host: the clock of the program, which launching and standing still move on.
-        idle: told (cause, from, to) when nothing was computed, though the program had come so far, until something that
-            it waited for was there.
+        host: The host clock, which launching and blocking advance.
+        on_idle: Called with (cause, start, end) when compute was idle because it waited for `cause` rather than for the
+            host.
 
     Attributes:
-        current: the stream that work goes to.
-        causes: stream -> what it has waited for last, as `wait` was told.
-        urgent: streams of high priority.
+        current: The stream that receives new work.
+        wait_causes: The cause of each stream's last wait, as passed to `wait`.
+        high_priority: The high-priority streams.
     """
 
-    def __init__(self, host: Clock, idle: Callable[[Any, float, float], None] | None = None) -> None:
-        self.host, self._idle = host, idle
-        self._computed = 0.0  # until when there is work
-        self.current: Stream = (0, 0)
-        self.causes: dict[Stream, Any] = {}
-        self.urgent: set[Stream] = set()
-        self._ends: dict[Stream, float] = {}
-        self._engines: dict[tuple[int, str], _Engine] = {}
+    def __init__(self, host: HostClock, on_idle: Callable[[Any, float, float], None] | None = None) -> None:
+        self.host, self._on_idle = host, on_idle
+        self._busy_until = 0.0
+        self.current: StreamKey = (0, 0)
+        self.wait_causes: dict[StreamKey, Any] = {}
+        self.high_priority: set[StreamKey] = set()
+        self._end_times: dict[StreamKey, float] = {}
+        self._engines: dict[tuple[int, str], _GpuEngine] = {}
 
-    def launch(self, host_seconds: float, device_seconds: float, *, engine: str = COMPUTE) -> float:
-        """The host starts work on the current stream; when that will be done.
+    def launch(self, host_seconds: float, device_seconds: float, *, engine: str = COMPUTE_ENGINE) -> float:
+        """Launch work on the current stream and return its completion time.
 
         Args:
-            host_seconds: what starting it takes the host.
-            device_seconds: what the work takes, with the engine to itself.
-            engine: what of the device does it; one with a name of its own works beside the others.
+            host_seconds: Launch overhead on the host.
+            device_seconds: Duration of the work on an otherwise idle engine.
+            engine: The GPU engine that runs it. Different engines run concurrently.
         """
         self.host.now += host_seconds
-        ready = max(self.host.now, self._ends.get(self.current, 0.0))
-        if engine == COMPUTE:
-            self._note_idle(ready, self.causes.get(self.current))
+        ready = max(self.host.now, self._end_times.get(self.current, 0.0))
+        if engine == COMPUTE_ENGINE:
+            self._report_idle(ready, self.wait_causes.get(self.current))
         key = (self.current[0], engine)
-        known = self._engines.get(key)
-        if known is None:
-            known = self._engines[key] = _Engine()
-        if self.current in self.urgent:
-            end = known.take_first(ready, device_seconds)
+        gpu_engine = self._engines.get(key)
+        if gpu_engine is None:
+            gpu_engine = self._engines[key] = _GpuEngine()
+        if self.current in self.high_priority:
+            end = gpu_engine.preempt(ready, device_seconds)
         else:
-            end = known.take(ready, device_seconds, self.host.now)
-        self._ends[self.current] = end
-        if engine == COMPUTE:
-            self._computed = max(self._computed, end)
+            end = gpu_engine.reserve(ready, device_seconds, self.host.now)
+        self._end_times[self.current] = end
+        if engine == COMPUTE_ENGINE:
+            self._busy_until = max(self._busy_until, end)
         return end
 
-    def end(self, stream: Stream | None = None) -> float:
-        """When all that was launched into a stream will be done, at the earliest now: an event recorded there."""
-        return max(self.host.now, self._ends.get(self.current if stream is None else stream, 0.0))
+    def end_time(self, stream: StreamKey | None = None) -> float:
+        """Return when a stream's queued work completes (at least now), as an event recorded there would."""
+        return max(self.host.now, self._end_times.get(self.current if stream is None else stream, 0.0))
 
-    def wait(self, time: float, stream: Stream | None = None, cause: Any = None) -> None:
-        """What is launched into a stream from now on begins at `time` at the earliest. The host goes on.
+    def wait(self, time: float, stream: StreamKey | None = None, cause: Any = None) -> None:
+        """Delay a stream's future work until `time`, without blocking the host.
 
         Args:
-            cause: what happens then.
+            cause: The operation being waited for.
         """
-        chosen = self.current if stream is None else stream
-        if time > self._ends.get(chosen, 0.0):
-            self._ends[chosen], self.causes[chosen] = time, cause
+        key = self.current if stream is None else stream
+        if time > self._end_times.get(key, 0.0):
+            self._end_times[key], self.wait_causes[key] = time, cause
 
     def synchronize(self, device: int | None = None) -> float:
-        """The host stands still until all streams of a device, or of all, are done; for how long."""
-        ends = [(end, at) for at, end in self._ends.items() if device in (None, at[0])]
-        return self.stand(*max(ends)) if ends else 0.0
+        """Block the host until all streams of `device` (default: all) finish. Return the seconds blocked."""
+        ends = [(end, key) for key, end in self._end_times.items() if device in (None, key[0])]
+        return self.block_until(*max(ends)) if ends else 0.0
 
-    def stand(self, until: float, stream: Stream | None = None) -> float:
-        """The host stands still until a time, when something in a stream is done; for how long."""
-        self._note_idle(until, self.causes.get(self.current if stream is None else stream))
-        stood = max(0.0, until - self.host.now)
-        self.host.now += stood
-        return stood
+    def block_until(self, until: float, stream: StreamKey | None = None) -> float:
+        """Block the host until virtual time `until`. Return the time blocked, in seconds."""
+        self._report_idle(until, self.wait_causes.get(self.current if stream is None else stream))
+        blocked_seconds = max(0.0, until - self.host.now)
+        self.host.now += blocked_seconds
+        return blocked_seconds
 
-    def _note_idle(self, until: float, cause: Any) -> None:
-        begin = max(self._computed, self.host.now)
-        if until > begin and cause is not None and self._idle is not None:
-            self._computed = until
-            self._idle(cause, begin, until)
+    def _report_idle(self, until: float, cause: Any) -> None:
+        begin = max(self._busy_until, self.host.now)
+        if until > begin and cause is not None and self._on_idle is not None:
+            self._busy_until = until
+            self._on_idle(cause, begin, until)

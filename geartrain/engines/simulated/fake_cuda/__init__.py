@@ -1,11 +1,11 @@
-"""A GPU that is not there: a script written for CUDA runs on a machine without it.
+"""A fake CUDA device that lets CUDA scripts run on a machine without a GPU.
 
-PyTorch's core takes a rank's "cuda" tensors for those of an accelerator whose kernels are the CPU's (`kernels`). What
-`torch.cuda` says of devices, streams and memory comes from the cluster file and the rank's virtual time (`driver`).
-`install` is called once in a process, before the script runs, and cannot be undone.
+PyTorch treats a rank's "cuda" tensors as tensors of an accelerator that runs CPU kernels (see `kernels`). `torch.cuda`
+reports devices, streams and memory based on the cluster file and the rank's virtual time (see `driver`). Call `install`
+once per process, before the script runs. It cannot be undone.
 """
 
-from geartrain.engines.simulated.fake_cuda.devices import Devices as Devices
-from geartrain.engines.simulated.fake_cuda.install import Report as Report
-from geartrain.engines.simulated.fake_cuda.install import as_host as as_host
+from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec as FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.install import FakeCudaReport as FakeCudaReport
+from geartrain.engines.simulated.fake_cuda.install import as_cpu_view as as_cpu_view
 from geartrain.engines.simulated.fake_cuda.install import install as install

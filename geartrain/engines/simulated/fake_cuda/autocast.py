@@ -1,7 +1,7 @@
-"""`torch.autocast("cuda")`: operations run in the types that CUDA's autocast gives them.
+"""Implements `torch.autocast("cuda")` for the fake CUDA device.
 
-PyTorch has kernels for this for its own devices only. These follow the same lists: products in the lower type, what
-needs range in fp32, what mixes types in the widest.
+PyTorch has autocast kernels only for its built-in devices. These follow CUDA's lists: matmuls run in lower precision,
+range-sensitive operators in fp32, and mixed-dtype operators in the widest dtype.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import NAME, core, registrar
+from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, core, kernel_registrar
 
-KEY = "AutocastPrivateUse1"
+DISPATCH_KEY = "AutocastPrivateUse1"
 
-LOWER = frozenset(
+LOWER_PRECISION_OPS = frozenset(
     [
         "_convolution",
         "_convolution.deprecated",
@@ -56,9 +56,9 @@ LOWER = frozenset(
         "cudnn_convolution_transpose",
     ]
 )
-"""In the type that autocast was given."""
+"""Operators that run in the autocast dtype."""
 
-WIDEST = frozenset(
+PROMOTE_OPS = frozenset(
     [
         "addcdiv",
         "addcmul",
@@ -73,9 +73,9 @@ WIDEST = frozenset(
         "scatter_add",
     ]
 )
-"""In the widest type among their arguments."""
+"""Operators that run in the widest dtype among their arguments."""
 
-ASKED = frozenset(
+FP32_DTYPE_ARG_OPS = frozenset(
     [
         "prod",
         "prod.dim_int",
@@ -90,123 +90,132 @@ ASKED = frozenset(
         "sum.dim_IntList",
     ]
 )
-"""They take a type for their result: fp32 unless the script names one."""
+"""Operators whose `dtype` argument defaults to fp32 under autocast."""
 
-NORMS = {"norm.Scalar": "ScalarOpt_dtype", "norm.ScalarOpt_dim": "ScalarOpt_dim_dtype"}
-"""They do so in another form."""
+NORM_DTYPE_OVERLOADS = {"norm.Scalar": "ScalarOpt_dtype", "norm.ScalarOpt_dim": "ScalarOpt_dim_dtype"}
+"""Maps each `norm` overload to its counterpart that takes a `dtype` argument."""
 
-BANNED = "binary_cross_entropy"
+BANNED_OP = "binary_cross_entropy"
 
 _excluded = core.DispatchKeySet(core.DispatchKey.AutocastPrivateUse1)
-_WIDTH = {torch.bfloat16: 1, torch.float16: 1, torch.float32: 2}
+_DTYPE_ORDER = {torch.bfloat16: 1, torch.float16: 1, torch.float32: 2}
 
 
-class Autocast:
-    """Casts what operations are given.
+class FakeCudaAutocast:
+    """Casts operator arguments according to CUDA's autocast rules.
 
-    Weights that are cast down are kept until autocast ends, as PyTorch does.
+    As in PyTorch, downcast weights are cached until the autocast region ends.
     """
 
     def __init__(self) -> None:
-        self._cast: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
+        self._cast_cache: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
 
     def register(self) -> None:
-        """Give the kernels to the dispatcher, and let a switch for "cuda" switch them."""
-        aten = registrar("aten")
-        registrar("_").fallback(KEY, torch.library.fallthrough_kernel, False)
+        """Register the autocast kernels and make the "cuda" autocast settings control them."""
+        aten = kernel_registrar("aten")
+        kernel_registrar("_").fallback(DISPATCH_KEY, torch.library.fallthrough_kernel, False)
         for name in core._dispatch_get_all_op_names():
             if core._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA"):
-                short = name.removeprefix("aten::")
-                aten.impl(short, KEY, self._kernel(short), False)
-        core.set_autocast_enabled(NAME, torch.is_autocast_enabled("cuda"))  # a script may be in the middle of it
+                op_name = name.removeprefix("aten::")
+                aten.impl(op_name, DISPATCH_KEY, self._make_kernel(op_name), False)
+        core.set_autocast_enabled(BACKEND_NAME, torch.is_autocast_enabled("cuda"))  # autocast may already be active
         for name in ("set_autocast_enabled", "set_autocast_dtype"):
-            setattr(torch, name, _also_inside(getattr(torch, name)))
+            setattr(torch, name, _mirror_to_backend(getattr(torch, name)))
         clear = torch.clear_autocast_cache
 
         def clear_all() -> None:
-            self._cast.clear()
+            self._cast_cache.clear()
             clear()
 
         torch.clear_autocast_cache = clear_all
 
-    def _kernel(self, name: str) -> Callable[..., Any]:
+    def _make_kernel(self, name: str) -> Callable[..., Any]:
         base, _, overload = name.partition(".")
         op: Any = None
 
         def run(*args: Any, **kwargs: Any) -> Any:
             nonlocal op
             if op is None:
-                op = getattr(getattr(torch.ops.aten, base), NORMS.get(name, overload) or "default")
+                op = getattr(getattr(torch.ops.aten, base), NORM_DTYPE_OVERLOADS.get(name, overload) or "default")
             with core._ExcludeDispatchKeyGuard(_excluded):
                 return self._call(name, op, args, kwargs)
 
         return run
 
     def _call(self, name: str, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if name == BANNED:
+        if name == BANNED_OP:
             raise RuntimeError(
                 "torch.nn.functional.binary_cross_entropy and torch.nn.BCELoss are unsafe to autocast: use "
                 "binary_cross_entropy_with_logits or torch.nn.BCEWithLogitsLoss"
             )
-        if name in ASKED or name in NORMS:
-            return _in_fp32(op, args, kwargs) if _eligible(args[0]) else op(*args, **kwargs)
-        if name in LOWER:
-            to = torch.get_autocast_dtype("cuda")
-        elif name in WIDEST:
-            types = [one.dtype for one in _flat((*args, *kwargs.values())) if _eligible(one)]
-            to = max((torch.get_autocast_dtype("cuda"), *types), key=lambda dtype: _WIDTH.get(dtype, 2))
+        if name in FP32_DTYPE_ARG_OPS or name in NORM_DTYPE_OVERLOADS:
+            return _call_with_fp32_output(op, args, kwargs) if _is_eligible(args[0]) else op(*args, **kwargs)
+        if name in LOWER_PRECISION_OPS:
+            target_dtype = torch.get_autocast_dtype("cuda")
+        elif name in PROMOTE_OPS:
+            types = [item.dtype for item in _flatten((*args, *kwargs.values())) if _is_eligible(item)]
+            target_dtype = max((torch.get_autocast_dtype("cuda"), *types), key=lambda dtype: _DTYPE_ORDER.get(dtype, 2))
         else:
-            to = torch.float32
-        return op(*self.cast(args, to), **{key: self.cast(one, to) for key, one in kwargs.items()})
+            target_dtype = torch.float32
+        return op(
+            *self.cast(args, target_dtype), **{key: self.cast(item, target_dtype) for key, item in kwargs.items()}
+        )
 
-    def cast(self, value: Any, to: torch.dtype) -> Any:
-        """Every tensor in it that autocast is for, in another type."""
+    def cast(self, value: Any, target_dtype: torch.dtype) -> Any:
+        """Cast every autocast-eligible tensor in `value` to `target_dtype`."""
         if isinstance(value, Tensor):
-            return self._tensor(value, to) if _eligible(value) and value.dtype != to else value
+            return (
+                self._cast_tensor(value, target_dtype) if _is_eligible(value) and value.dtype != target_dtype else value
+            )
         if isinstance(value, list | tuple):
-            return [self.cast(one, to) for one in value]
+            return [self.cast(item, target_dtype) for item in value]
         return value
 
-    def _tensor(self, tensor: Tensor, to: torch.dtype) -> Tensor:
-        keeps = to is not torch.float32 and tensor.dtype is torch.float32 and tensor.is_leaf and tensor.requires_grad
-        if not keeps or not torch.is_autocast_cache_enabled() or tensor._is_view():
-            return tensor.to(to)
-        kept = self._cast.get(id(tensor))
-        if kept is None or kept[0]() is not tensor:
-            kept = self._cast[id(tensor)] = (weakref.ref(tensor), tensor.to(to))
-        return kept[1]
+    def _cast_tensor(self, tensor: Tensor, target_dtype: torch.dtype) -> Tensor:
+        cacheable = (
+            target_dtype is not torch.float32
+            and tensor.dtype is torch.float32
+            and tensor.is_leaf
+            and tensor.requires_grad
+        )
+        if not cacheable or not torch.is_autocast_cache_enabled() or tensor._is_view():
+            return tensor.to(target_dtype)
+        cached = self._cast_cache.get(id(tensor))
+        if cached is None or cached[0]() is not tensor:
+            cached = self._cast_cache[id(tensor)] = (weakref.ref(tensor), tensor.to(target_dtype))
+        return cached[1]
 
 
-def _in_fp32(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """With fp32 for the type of the result, unless the script names one."""
-    place = next(i for i, argument in enumerate(op._schema.arguments) if argument.name == "dtype")
-    if place >= len(args):
+def _call_with_fp32_output(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call `op` with `dtype=torch.float32`, unless the caller specified a dtype."""
+    dtype_index = next(i for i, argument in enumerate(op._schema.arguments) if argument.name == "dtype")
+    if dtype_index >= len(args):
         kwargs = {"dtype": torch.float32} | {name: value for name, value in kwargs.items() if value is not None}
-    elif args[place] is None:
-        args = (*args[:place], torch.float32, *args[place + 1 :])
+    elif args[dtype_index] is None:
+        args = (*args[:dtype_index], torch.float32, *args[dtype_index + 1 :])
     return op(*args, **kwargs)
 
 
-def _flat(values: Iterable[Any]) -> Iterable[Any]:
+def _flatten(values: Iterable[Any]) -> Iterable[Any]:
     for value in values:
         if isinstance(value, list | tuple):
-            yield from _flat(value)
+            yield from _flatten(value)
         else:
             yield value
 
 
-def _eligible(value: Any) -> bool:
+def _is_eligible(value: Any) -> bool:
     return (
         isinstance(value, Tensor) and value.is_floating_point() and value.dtype is not torch.float64 and value.is_cuda
     )
 
 
-def _also_inside(switch: Callable[..., None]) -> Callable[..., None]:
-    """A switch of autocast, for "cuda" and for what the core calls it."""
+def _mirror_to_backend(setter: Callable[..., None]) -> Callable[..., None]:
+    """Wrap an autocast setter so that setting "cuda" also sets the fake backend."""
 
-    def both(*args: Any) -> None:
-        switch(*args)
-        if len(args) == 1 or args[0] == "cuda":  # the older form names no device, and means this one
-            switch(NAME, *args[-1:])
+    def set_both(*args: Any) -> None:
+        setter(*args)
+        if len(args) == 1 or args[0] == "cuda":  # the legacy signature implies "cuda"
+            setter(BACKEND_NAME, *args[-1:])
 
-    return both
+    return set_both

@@ -1,8 +1,8 @@
-"""The device type under which PyTorch's core knows the stand-in.
+"""Registers the fake CUDA device as PyTorch's "PrivateUse1" backend.
 
-The core keeps one type of accelerator free for others, "PrivateUse1", and lets Python answer what autograd asks of a
-device: whether it is there, and for its current stream. So tensors that a script has put on "cuda" are of that type
-inside, and `geartrain.engines.simulated.fake_cuda.places` calls them by the name that the script gave.
+PyTorch reserves this device type for out-of-tree accelerators and lets Python answer autograd's queries about
+availability and the current stream. Tensors that a script puts on "cuda" have this type internally, and `device_names`
+reports them as "cuda".
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from torch.utils import backend_registration
 from geartrain.common.errors import ConfigurationError
 
 core: Any = torch._C
-"""The core's functions and classes; its stubs lack most that the stand-in needs."""
+"""`torch._C`, typed as Any because its stubs lack most of what the fake device needs."""
 
-NAME = "simulated_cuda"
-"""What the core calls the type, in messages of its own."""
+BACKEND_NAME = "simulated_cuda"
+"""Internal name of the fake device type, which appears in PyTorch's C++ error messages."""
 
 _CUDA, _LAZY = 1, 17  # numbers of device types
 
-_kept: list[Any] = []  # the core does not keep these alive
+_keep_alive: list[Any] = []  # the core does not keep these alive
 
 
-class _Hooks(core._acc.PrivateUse1Hooks):  # type: ignore[misc]
+class _BackendHooks(core._acc.PrivateUse1Hooks):  # type: ignore[misc]
     def is_available(self) -> bool:
         return True
 
@@ -39,42 +39,42 @@ class _Hooks(core._acc.PrivateUse1Hooks):  # type: ignore[misc]
         return True
 
 
-class _Guard(core._acc.DeviceGuard):  # type: ignore[misc]
+class _DeviceGuard(core._acc.DeviceGuard):  # type: ignore[misc]
     def type_(self) -> Any:
         return core._autograd.DeviceType.PrivateUse1
 
 
-def claim() -> None:
-    """Make the free type an accelerator of this process, for good. ConfigurationError when another package has it."""
-    known = core._get_privateuse1_backend_name()
-    if known == NAME:
+def register_backend() -> None:
+    """Permanently register the PrivateUse1 backend. Raises `ConfigurationError` if it is taken."""
+    current_name = core._get_privateuse1_backend_name()
+    if current_name == BACKEND_NAME:
         return
-    if known != "privateuseone":
+    if current_name != "privateuseone":
         raise ConfigurationError(
-            f"GPUs cannot be simulated together with the devices {known!r}, which another package registered; "
+            f"GPUs cannot be simulated together with the devices {current_name!r}, which another package registered; "
             "run without it, or use --no-fake-cuda"
         )
-    backend_registration.rename_privateuse1_backend(NAME)
-    setattr(torch, NAME, torch.cuda)  # which is asked to initialise the device when the first tensor is made there
-    sys.modules[f"torch.{NAME}"] = torch.cuda
-    _kept.extend((_Hooks(), _Guard()))
-    core._acc.register_python_privateuseone_hook(_kept[0])
-    core._acc.register_python_privateuseone_device_guard(_kept[1])
-    _guard_cuda()
+    backend_registration.rename_privateuse1_backend(BACKEND_NAME)
+    setattr(torch, BACKEND_NAME, torch.cuda)  # PyTorch calls this module to initialize the device lazily
+    sys.modules[f"torch.{BACKEND_NAME}"] = torch.cuda
+    _keep_alive.extend((_BackendHooks(), _DeviceGuard()))
+    core._acc.register_python_privateuseone_hook(_keep_alive[0])
+    core._acc.register_python_privateuseone_device_guard(_keep_alive[1])
+    _install_cuda_guard()
 
 
-def registrar(space: str) -> Any:
-    """What registers kernels of a namespace of operations ("_": of all) with the dispatcher, for good."""
-    library = torch.library.Library(space, "IMPL")
-    _kept.append(library)
+def kernel_registrar(namespace: str) -> Any:
+    """Return a handle for permanently registering kernels in an operator namespace ("_" for all)."""
+    library = torch.library.Library(namespace, "IMPL")
+    _keep_alive.append(library)
     return library.m
 
 
-def _guard_cuda() -> None:
-    """Let the core take "cuda" for a device, too, where a script's own word for it gets there.
+def _install_cuda_guard() -> None:
+    """Install a no-op device guard for "cuda", for calls where that name reaches C++ untranslated.
 
-    PyTorch makes a guard that does nothing (`_ensureCUDADeviceGuardSet`) where there is one that counts no devices.
-    A build without CUDA has none at all; that of lazy tensors, which nobody uses here, counts none.
+    `_ensureCUDADeviceGuardSet` installs a no-op guard if the existing guard reports zero devices. A CPU-only build has
+    no CUDA guard at all, so borrow the unused lazy-tensor guard, which reports zero.
     """
     name = "libc10.dylib" if sys.platform == "darwin" else "libc10.so"
     library = ctypes.CDLL(os.path.join(os.path.dirname(torch.__file__), "lib", name))

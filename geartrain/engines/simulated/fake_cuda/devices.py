@@ -1,4 +1,4 @@
-"""What a script is told of the GPUs that are stood in for."""
+"""Properties that the fake GPUs report to a script."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from geartrain.perf.cluster.spec import Device
 
 
 @dataclass(frozen=True)
-class Devices:
-    """The GPUs of the machine that a rank is on, all alike.
+class FakeGpuSpec:
+    """Describes the identical GPUs of a rank's node.
 
     Args:
-        name: as the driver gives it, e.g. "NVIDIA A100-SXM4-80GB".
-        count: how many the machine has.
-        local: which of them is the rank's own, for lines about it; scripts choose by themselves.
-        memory: bytes of each.
-        capability: compute capability, e.g. (8, 0).
-        multiprocessors: of each.
+        name: Name as reported by the driver, e.g. "NVIDIA A100-SXM4-80GB".
+        count: Number of GPUs in the node.
+        local: Index of the rank's GPU, used in messages. Scripts select their device themselves.
+        memory: Bytes of memory per GPU.
+        capability: Compute capability, e.g. (8, 0).
+        multiprocessors: Number of multiprocessors per GPU.
     """
 
     name: str
@@ -28,8 +28,8 @@ class Devices:
     multiprocessors: int = 108
 
     @classmethod
-    def of(cls, device: Device, count: int, local: int) -> Devices:
-        """Those of a cluster file: `count` in a machine, of which `local` is the rank's own."""
+    def from_device(cls, device: Device, count: int, local: int) -> FakeGpuSpec:
+        """Describe a node with `count` GPUs of a cluster's `device`; the rank uses GPU `local`."""
         capability = device.compute_capability or ("8.0" if "bf16" in device.flops else "7.0")
         major, _, minor = capability.partition(".")
         return cls(

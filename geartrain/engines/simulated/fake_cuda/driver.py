@@ -1,7 +1,7 @@
-"""What `torch.cuda` and `torch.accelerator` ask of CUDA's driver, answered for the GPUs of a cluster file.
+"""A fake CUDA driver that backs `torch.cuda` and `torch.accelerator` with a cluster's GPUs.
 
-The public functions stay PyTorch's, with their checks and messages; they end in functions of its core that a build for
-the CPU does not have. These are given here.
+PyTorch's public functions, with their checks and messages, stay in place. This module supplies the `torch._C` bindings
+that they call and that a CPU-only build lacks.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from typing import Any
 
 import torch
 
-from geartrain.common.torch_compat import claim_nccl
-from geartrain.engines.simulated.core.streams import Streams
+from geartrain.common.torch_compat import fake_nccl_available
+from geartrain.engines.simulated.core.streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import events
 from geartrain.engines.simulated.fake_cuda.backend import core
-from geartrain.engines.simulated.fake_cuda.devices import Devices
-from geartrain.engines.simulated.fake_cuda.memory import Memory
+from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
 
 CUDA_VERSION = "12.6"
-"""What scripts are told, as of NCCL; the version that PyTorch 2.13 is built with by default."""
+"""CUDA version reported to scripts. Like the NCCL version, it is PyTorch 2.13's default."""
 NCCL_VERSION = (2, 27, 3)
 
 
-_USUAL = {
+_DEFAULT_PROPERTIES = {
     "is_integrated": 0,
     "is_multi_gpu_board": 0,
     "max_threads_per_multi_processor": 2048,
@@ -38,47 +38,49 @@ _USUAL = {
     "shared_memory_per_multiprocessor": 164 << 10,
     "L2_cache_size": 40 << 20,
 }
-"""Properties that no cluster file has: those of an A100, by NVIDIA's tables of compute capabilities."""
+"""Device properties that cluster files lack: A100 values from NVIDIA's compute capability tables."""
 
 
-class Driver:
-    """The devices of one rank.
+class FakeCudaDriver:
+    """Manages the fake CUDA devices of one rank.
 
     Args:
-        devices, streams, memory: of the rank.
-        turned: called when the script turns to its GPUs, before anything is there.
+        devices, streams, memory: The rank's GPU description, timeline and memory tracker.
+        on_first_use: Called when the script first uses a GPU, before any tensor is created there.
 
     Attributes:
-        index: of the current device.
-        used: whether the script has turned to its GPUs.
+        index: Index of the current device.
+        used: Whether the script has used a GPU.
     """
 
-    def __init__(self, devices: Devices, streams: Streams, memory: Memory, turned: Callable[[], None]) -> None:
+    def __init__(
+        self, devices: FakeGpuSpec, streams: GpuTimeline, memory: FakeCudaMemory, on_first_use: Callable[[], None]
+    ) -> None:
         self.devices, self.streams, self.memory = devices, streams, memory
-        self.index, self.used, self._turned = 0, False, turned
-        self._selected: dict[int, int] = {}
+        self.index, self.used, self._on_first_use = 0, False, on_first_use
+        self._current_streams: dict[int, int] = {}
 
     def install(self, generators: tuple[Any, ...]) -> None:
-        """Put the answers where PyTorch looks for them.
+        """Install the fake bindings in `torch._C` and `torch.cuda`.
 
         Args:
-            generators: of random numbers, one for each device.
+            generators: One random number generator per device.
         """
         cuda: Any = torch.cuda
-        for name, function in self._answers().items():
+        for name, function in self._c_bindings().items():
             setattr(core, name, function)
-        cuda._exchange_device, cuda._maybe_exchange_device = self._exchange, self._maybe_exchange
-        cuda._lazy_init = self._noticing(cuda._lazy_init)
-        cuda._device_count_nvml = lambda: -1  # it would count devices that are there
+        cuda._exchange_device, cuda._maybe_exchange_device = self._exchange_device, self._maybe_exchange_device
+        cuda._lazy_init = self._wrap_lazy_init(cuda._lazy_init)
+        cuda._device_count_nvml = lambda: -1  # NVML would count the real devices
         cuda.default_generators = generators
         cuda._cudart = self._runtime()
-        cuda.nvtx._nvtx = _Silent()
+        cuda.nvtx._nvtx = _NoOpNvtx()
         version: Any = torch.version
         version.cuda = CUDA_VERSION
-        claim_nccl()
+        fake_nccl_available()
 
-    def count(self) -> int:
-        """How many devices the script may see."""
+    def device_count(self) -> int:
+        """Return the number of devices visible to the script."""
         cuda: Any = torch.cuda
         visible = cuda._parse_visible_devices() if "CUDA_VISIBLE_DEVICES" in os.environ else None
         return self.devices.count if visible is None else min(len(visible), self.devices.count)
@@ -93,94 +95,94 @@ class Driver:
             multi_processor_count=devices.multiprocessors,
             uuid=f"simulated-{index}",
             pci_bus_id=index,
-            **_USUAL,
+            **_DEFAULT_PROPERTIES,
         )
 
     # --- the current device and its stream --------------------------------------------------------------------------
 
-    def _noticing(self, initialise: Callable[[], None]) -> Callable[[], None]:
-        """Initialising CUDA, noticing that a tensor is made there.
+    def _wrap_lazy_init(self, lazy_init: Callable[[], None]) -> Callable[[], None]:
+        """Wrap CUDA's lazy initialization to activate the fake device when a tensor is created on it.
 
-        Then PyTorch's core calls it. `torch.cuda` does so to answer questions, of the compiler for one.
+        Calls from `torch.cuda` itself do not count, because they only serve queries, such as the compiler's.
         """
 
-        def initialise_and_notice() -> None:
+        def activate_and_init() -> None:
             if not sys._getframe(1).f_globals["__name__"].startswith("torch.cuda"):
-                self.turn()
-            initialise()
+                self.activate()
+            lazy_init()
 
-        return initialise_and_notice
+        return activate_and_init
 
-    def turn(self) -> None:
-        """The script turns to its GPUs; only the first time counts."""
+    def activate(self) -> None:
+        """Activate the fake GPUs on first use. Later calls do nothing."""
         if not self.used:
             self.used = True
-            self._turned()
+            self._on_first_use()
 
-    def _select(self, index: int) -> None:
-        if not 0 <= index < self.count():
+    def _select_device(self, index: int) -> None:
+        if not 0 <= index < self.device_count():
             raise torch.AcceleratorError(
-                f"CUDA error: invalid device ordinal\nThe script selects device {index}; there are {self.count()}, "
+                f"CUDA error: invalid device ordinal\nThe script selects device {index}; there are {self.device_count()}, "
                 "numbered from 0 on each machine: use LOCAL_RANK, not RANK"
             )
         self.index = index
-        self.streams.current = (index, self._selected.get(index, 0))
+        self.streams.current = (index, self._current_streams.get(index, 0))
 
     def _set_device(self, index: int) -> None:
         """`torch.cuda.set_device`, which initialises CUDA."""
-        self.turn()
+        self.activate()
         torch.cuda.init()
-        self._select(index)
+        self._select_device(index)
 
-    def _exchange(self, index: int) -> int:
-        before = self.index
+    def _exchange_device(self, index: int) -> int:
+        previous = self.index
         if index >= 0:
-            self._select(index)
-        return before
+            self._select_device(index)
+        return previous
 
-    def _maybe_exchange(self, index: int) -> int:
-        """PyTorch knows the two by their identity."""
-        return self._exchange(index)
+    def _maybe_exchange_device(self, index: int) -> int:
+        """Call `_exchange_device`. PyTorch tells the two functions apart by identity."""
+        return self._exchange_device(index)
 
     def _stream(self, index: int) -> tuple[int, int, int]:
-        return self._selected.get(index, 0), index, events.TYPE
+        return self._current_streams.get(index, 0), index, events.CUDA_DEVICE_TYPE
 
     def _set_stream(self, stream_id: int, device_index: int, device_type: int) -> None:
-        self._selected[device_index] = stream_id
-        self._select(device_index)
+        self._current_streams[device_index] = stream_id
+        self._select_device(device_index)
 
     def _synchronize(self, index: int | None = None) -> None:
         self.streams.synchronize(self.index if index is None else index)
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- bindings ---
 
-    def _answers(self) -> dict[str, Any]:
-        """By the name under which PyTorch's Python code calls the core."""
-        figures = self.memory.figures
+    def _c_bindings(self) -> dict[str, Any]:
+        """Return the fake `torch._C` bindings by name."""
+        device_stats = self.memory.device_stats
         return {
             "_has_cuda": True,
             "_cuda_init": self._init,
-            "_cuda_getDeviceCount": self.count,
+            "_cuda_getDeviceCount": self.device_count,
             "_cuda_getDevice": lambda: self.index,
             "_cuda_setDevice": self._set_device,
-            "_cuda_exchangeDevice": self._exchange,
-            "_cuda_maybeExchangeDevice": self._exchange,
+            "_cuda_exchangeDevice": self._exchange_device,
+            "_cuda_maybeExchangeDevice": self._exchange_device,
             "_cuda_canDeviceAccessPeer": lambda device, peer: device != peer,
             "_cuda_getArchFlags": lambda: "sm_{}{}".format(*self.devices.capability),
             "_cuda_getCurrentStream": self._stream,
-            "_cuda_getCurrentRawStream": lambda index: self._selected.get(index, 0),
-            "_cuda_getDefaultStream": lambda index: (0, index, events.TYPE),
+            "_cuda_getCurrentRawStream": lambda index: self._current_streams.get(index, 0),
+            "_cuda_getDefaultStream": lambda index: (0, index, events.CUDA_DEVICE_TYPE),
             "_cuda_setStream": self._set_stream,
             "_cuda_isCurrentStreamCapturing": lambda: False,
             "_cuda_synchronize": self._synchronize,
             "_cuda_sleep": lambda cycles: self.streams.launch(0.0, cycles / 1.4e9),
             "_cuda_ipc_collect": lambda: None,
-            "_cuda_emptyCache": lambda: figures(self.index).empty_cache(),
+            "_cuda_emptyCache": lambda: device_stats(self.index).empty_cache(),
             "_cuda_getAllocatorBackend": lambda: "native",
-            "_cuda_memoryStats": lambda index: figures(index).stats(),
+            "_cuda_memoryStats": lambda index: device_stats(index).stats(),
             "_cuda_hostMemoryStats": dict,
-            "_cuda_resetPeakMemoryStats": lambda index: figures(index).reset_peak(),
-            "_cuda_resetAccumulatedMemoryStats": lambda index: figures(index).reset_accumulated(),
+            "_cuda_resetPeakMemoryStats": lambda index: device_stats(index).reset_peak(),
+            "_cuda_resetAccumulatedMemoryStats": lambda index: device_stats(index).reset_accumulated(),
             "_cuda_resetPeakHostMemoryStats": lambda: None,
             "_cuda_resetAccumulatedHostMemoryStats": lambda: None,
             "_cuda_setMemoryFraction": lambda fraction, index: None,
@@ -195,31 +197,31 @@ class Driver:
             "_accelerator_getAccelerator": lambda: torch.device("cuda"),
             "_accelerator_getDeviceIndex": lambda: self.index,
             "_accelerator_setDeviceIndex": self._set_device,
-            "_accelerator_exchangeDevice": self._exchange,
-            "_accelerator_maybeExchangeDevice": self._exchange,
+            "_accelerator_exchangeDevice": self._exchange_device,
+            "_accelerator_maybeExchangeDevice": self._exchange_device,
             "_accelerator_getStream": lambda index: torch.cuda.current_stream(index),
             "_accelerator_setStream": lambda stream: torch.cuda.set_stream(stream),
             "_accelerator_synchronizeDevice": self._synchronize,
             "_accelerator_isAllocatorInitialized": lambda: True,
-            "_accelerator_emptyCache": lambda: figures(self.index).empty_cache(),
+            "_accelerator_emptyCache": lambda: device_stats(self.index).empty_cache(),
             "_accelerator_emptyHostCache": lambda: None,
-            "_accelerator_getDeviceStats": lambda index: figures(index).stats(),
-            "_accelerator_resetPeakStats": lambda index: figures(index).reset_peak(),
-            "_accelerator_resetAccumulatedStats": lambda index: figures(index).reset_accumulated(),
+            "_accelerator_getDeviceStats": lambda index: device_stats(index).stats(),
+            "_accelerator_resetPeakStats": lambda index: device_stats(index).reset_peak(),
+            "_accelerator_resetAccumulatedStats": lambda index: device_stats(index).reset_accumulated(),
             "_accelerator_getMemoryInfo": self._memory_info,
         }
 
     def _memory_info(self, index: int) -> tuple[int, int]:
         """(free, total) bytes of a device."""
         total = self.devices.memory
-        return total - self.memory.figures(index).reserved, total
+        return total - self.memory.device_stats(index).reserved, total
 
     def _init(self) -> None:
         cuda: Any = torch.cuda
         cuda._get_device_properties = self._properties
 
     def _runtime(self) -> Any:
-        """What scripts call of the CUDA runtime itself."""
+        """Return a stub for the CUDA runtime functions that scripts call directly."""
         names = (
             "cudaProfilerStart",
             "cudaProfilerStop",
@@ -239,8 +241,8 @@ def _succeed(*args: Any) -> int:
     return 0
 
 
-class _Silent:
-    """NVTX with nobody listening."""
+class _NoOpNvtx:
+    """NVTX stub whose functions do nothing."""
 
     def __getattr__(self, name: str) -> Callable[..., int]:
         return _succeed

@@ -8,17 +8,17 @@ from typing import Any, Self
 import torch
 
 from geartrain.common.errors import ScriptError
-from geartrain.engines.simulated.core.streams import Streams
-from geartrain.engines.simulated.fake_cuda import refusals
+from geartrain.engines.simulated.core.streams import GpuTimeline
+from geartrain.engines.simulated.fake_cuda import unsupported
 
-TYPE = 1  # PyTorch's number for CUDA
+CUDA_DEVICE_TYPE = 1  # PyTorch's number for CUDA
 
-_numbers = itertools.count(1)
-timeline: Streams  # the rank's
+_stream_ids = itertools.count(1)
+timeline: GpuTimeline  # set by `install`
 
 
-def install(streams: Streams) -> None:
-    """Put the classes where scripts find them, on a rank's virtual time."""
+def install(streams: GpuTimeline) -> None:
+    """Replace PyTorch's stream and event classes with versions that use the rank's virtual time."""
     global timeline
     timeline = streams
     cuda: Any = torch.cuda
@@ -29,24 +29,24 @@ def install(streams: Streams) -> None:
 
 
 class Stream(torch.Stream):
-    """A queue of work on a device."""
+    """Replacement for `torch.cuda.Stream` that runs in virtual time."""
 
-    def __new__(cls, device: Any = None, priority: int = 0, **known: Any) -> Self:
-        if "stream_id" in known:
-            number, index = known["stream_id"], known["device_index"]
+    def __new__(cls, device: Any = None, priority: int = 0, **kwargs: Any) -> Self:
+        if "stream_id" in kwargs:
+            stream_id, index = kwargs["stream_id"], kwargs["device_index"]
         else:
             index = torch.cuda.current_device() if device is None else torch.cuda._utils._get_device_index(device, True)
-            number = next(_numbers)
-        made = super().__new__(cls, stream_id=number, device_index=index, device_type=TYPE)
-        return made
+            stream_id = next(_stream_ids)
+        stream = super().__new__(cls, stream_id=stream_id, device_index=index, device_type=CUDA_DEVICE_TYPE)
+        return stream
 
-    def __init__(self, device: Any = None, priority: int = 0, **known: Any) -> None:
+    def __init__(self, device: Any = None, priority: int = 0, **kwargs: Any) -> None:
         if priority < 0:
-            timeline.urgent.add(self.key)
+            timeline.high_priority.add(self.key)
 
     @property
     def priority(self) -> int:
-        return -1 if self.key in timeline.urgent else 0
+        return -1 if self.key in timeline.high_priority else 0
 
     @property
     def key(self) -> tuple[int, int]:
@@ -60,7 +60,7 @@ class Stream(torch.Stream):
         event.wait(self)
 
     def wait_stream(self, stream: Any) -> None:
-        timeline.wait(timeline.end(stream.key), self.key, timeline.causes.get(stream.key))
+        timeline.wait(timeline.end_time(stream.key), self.key, timeline.wait_causes.get(stream.key))
 
     def record_event(self, event: Any = None) -> Any:
         event = Event() if event is None else event
@@ -68,10 +68,10 @@ class Stream(torch.Stream):
         return event
 
     def query(self) -> bool:
-        return timeline.end(self.key) <= timeline.host.now
+        return timeline.end_time(self.key) <= timeline.host.now
 
     def synchronize(self) -> None:
-        timeline.stand(timeline.end(self.key), self.key)
+        timeline.block_until(timeline.end_time(self.key), self.key)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Stream) and self.key == other.key
@@ -84,26 +84,28 @@ class Stream(torch.Stream):
 
 
 class ExternalStream(Stream):
-    """A stream of another library, which there cannot be."""
+    """Replacement for `torch.cuda.ExternalStream` that always raises `ScriptError`."""
 
-    def __new__(cls, stream_ptr: int, device: Any = None, **known: Any) -> Self:
-        raise ScriptError(refusals.text("takes a stream of another CUDA library", "use torch.cuda.Stream()"))
+    def __new__(cls, stream_ptr: int, device: Any = None, **kwargs: Any) -> Self:
+        raise ScriptError(
+            unsupported.unsupported_message("takes a stream of another CUDA library", "use torch.cuda.Stream()")
+        )
 
 
 class Event(torch.Event):
-    """A place in a stream, and when it is reached."""
+    """Replacement for `torch.cuda.Event` that records virtual time."""
 
-    def __new__(cls, enable_timing: bool = False, **how: Any) -> Self:
+    def __new__(cls, enable_timing: bool = False, **kwargs: Any) -> Self:
         return super().__new__(cls, device=torch.device("cpu"))
 
-    def __init__(self, enable_timing: bool = False, **how: Any) -> None:
+    def __init__(self, enable_timing: bool = False, **kwargs: Any) -> None:
         self.timed = enable_timing
         self.time: float | None = None
         self._cause: Any = None
 
     def record(self, stream: Any = None) -> None:
         key = timeline.current if stream is None else stream.key
-        self.time, self._cause = timeline.end(key), timeline.causes.get(key)
+        self.time, self._cause = timeline.end_time(key), timeline.wait_causes.get(key)
 
     def wait(self, stream: Any = None) -> None:
         if self.time is not None:
@@ -114,7 +116,7 @@ class Event(torch.Event):
 
     def synchronize(self) -> None:
         if self.time is not None:
-            timeline.stand(self.time)
+            timeline.block_until(self.time)
 
     def elapsed_time(self, end: Event) -> float:  # type: ignore[override]
         """Milliseconds between two events."""

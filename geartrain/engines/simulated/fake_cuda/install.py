@@ -1,7 +1,7 @@
-"""`install`: the stand-in is put in its place, in one process and for good.
+"""Installs the fake CUDA device permanently in the current process.
 
-In two parts, so that a script that never turns to a GPU finds PyTorch as it is: first what says that there are GPUs;
-then, when PyTorch initialises CUDA for the first time, what makes tensors there.
+Installation has two phases, so that PyTorch stays unchanged for a script that never uses a GPU. The first phase only
+reports that GPUs exist. The second enables CUDA tensors when PyTorch first initializes CUDA.
 """
 
 from __future__ import annotations
@@ -12,31 +12,39 @@ from typing import Any
 from torch import Tensor
 from torch.utils._device import _device_constructors
 
-from geartrain.engines.simulated.core.streams import Streams
-from geartrain.engines.simulated.fake_cuda import backend, changes, events, own_kernels, pinned, recurrent, storages
-from geartrain.engines.simulated.fake_cuda.autocast import Autocast
-from geartrain.engines.simulated.fake_cuda.devices import Devices
-from geartrain.engines.simulated.fake_cuda.driver import Driver
-from geartrain.engines.simulated.fake_cuda.imports import when_imported
-from geartrain.engines.simulated.fake_cuda.kernels import Kernels, Seen
-from geartrain.engines.simulated.fake_cuda.labels import Labels
-from geartrain.engines.simulated.fake_cuda.memory import Memory
-from geartrain.engines.simulated.fake_cuda.places import DeviceClass, Places
-from geartrain.engines.simulated.fake_cuda.randoms import Randoms
+from geartrain.engines.simulated.core.streams import GpuTimeline
+from geartrain.engines.simulated.fake_cuda import (
+    backend,
+    cuda_only_kernels,
+    events,
+    patches,
+    pinned,
+    recurrent,
+    storages,
+)
+from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
+from geartrain.engines.simulated.fake_cuda.device_names import DeviceTranslator, TorchDevicePatch
+from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.driver import FakeCudaDriver
+from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
+from geartrain.engines.simulated.fake_cuda.kernels import FakeCudaKernels, OpCallback
+from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
+from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
+from geartrain.engines.simulated.fake_cuda.rng import FakeCudaGenerators
 from geartrain.engines.simulated.fake_cuda.sparse import SparseKernels
 
-_hosts: list[Callable[[Tensor], Tensor]] = []
+_cpu_view_fns: list[Callable[[Tensor], Tensor]] = []
 
 
-class Report:
-    """What was stood in for, for the end of a run."""
+class FakeCudaReport:
+    """End-of-run notice that says which GPU was simulated."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: FakeCudaDriver) -> None:
         self._driver = driver
 
     @property
     def used(self) -> bool:
-        """Whether the script has turned to a GPU."""
+        """Whether the script has used a GPU."""
         return self._driver.used
 
     def __str__(self) -> str:
@@ -46,70 +54,76 @@ class Report:
         return f"No GPU here: computing on the CPU, with the timing of {name} and the rules of CUDA and NCCL."
 
 
-def as_host(tensor: Tensor) -> Tensor:
-    """The same memory as a tensor of the CPU, without history; one that is there already as it is."""
-    return _hosts[0](tensor) if _hosts and tensor.get_device() >= 0 else tensor
+def as_cpu_view(tensor: Tensor) -> Tensor:
+    """Return a detached CPU view of a fake CUDA tensor. CPU tensors are returned unchanged."""
+    return _cpu_view_fns[0](tensor) if _cpu_view_fns and tensor.get_device() >= 0 else tensor
 
 
 def install(
-    devices: Devices, timeline: Streams, seen: Seen | None = None, turned: Callable[[], None] = lambda: None
-) -> Report:
-    """Let this process have GPUs.
+    devices: FakeGpuSpec,
+    timeline: GpuTimeline,
+    on_op: OpCallback | None = None,
+    on_first_use: Callable[[], None] = lambda: None,
+) -> FakeCudaReport:
+    """Install fake GPUs in this process.
 
     Args:
-        devices: those of the rank's machine.
-        timeline: the rank's virtual time, on which streams and events are.
-        seen: told of each operation on a GPU, when it is done; prices it on the current stream.
-        turned: called when the script turns to its GPUs, before anything is there.
+        devices: The GPUs of the rank's node.
+        timeline: The rank's virtual timeline, used by streams and events.
+        on_op: Called after each GPU operator to charge its time to the current stream.
+        on_first_use: Called when the script first uses a GPU, before any tensor is created there.
 
-    ConfigurationError when this build of PyTorch does not allow it.
+    Raises:
+        ConfigurationError: If this PyTorch build is not supported.
     """
-    backend.claim()
-    labels, memory, randoms = Labels(), Memory(devices.memory), Randoms(devices.count)
-    sparse = SparseKernels(labels, lambda: driver.index)
+    backend.register_backend()
+    relabeler, memory, generators = DeviceRelabeler(), FakeCudaMemory(devices.memory), FakeCudaGenerators(devices.count)
+    sparse = SparseKernels(relabeler, lambda: driver.index)
     _device_constructors()  # remembers the factories as they are, before they are wrapped
 
-    def leave_for_compiler() -> None:
-        pinning.leave()
-        changes.tell_torchscript(pinned.FACTORIES)
+    def restore_for_compiler() -> None:
+        pinning.restore_factories()
+        patches.register_torchscript_builtins(pinned.FACTORIES)
 
-    device_class = DeviceClass(leave_for_compiler)
+    device_class = TorchDevicePatch(restore_for_compiler)
 
-    def make_tensors() -> None:
-        turned()
-        _hosts[:] = [sparse.host]
-        device_class.replace()
-        Places(labels, lambda: driver.index).install()
-        storages.install(memory.resized)
+    def enable_cuda_tensors() -> None:
+        on_first_use()
+        _cpu_view_fns[:] = [sparse.cpu_view]
+        device_class.install()
+        DeviceTranslator(relabeler, lambda: driver.index).install()
+        storages.install(memory.on_resize)
         pinning.install()
-        changes.tell_torchscript(["device", "as_tensor", *pinned.FACTORIES])
-        own: dict[str, Any] = {**own_kernels.KERNELS, **recurrent.KERNELS}
-        Kernels(labels, own, memory.created, lambda: driver.index, seen, randoms.drawing).register()
+        patches.register_torchscript_builtins(["device", "as_tensor", *pinned.FACTORIES])
+        extra_kernels: dict[str, Any] = {**cuda_only_kernels.KERNELS, **recurrent.KERNELS}
+        FakeCudaKernels(
+            relabeler, extra_kernels, memory.on_alloc, lambda: driver.index, on_op, generators.wrap_random_kernel
+        ).register()
         sparse.register()
-        changes.refuse_strided_nesting()
-        Autocast().register()
-        changes.backward_in_one_thread()
-        when_imported(
+        patches.reject_strided_nested_ops()
+        FakeCudaAutocast().register()
+        patches.disable_multithreaded_backward()
+        patch_on_import(
             {
-                "torch._dynamo": changes.leave_uncompiled,
-                "torch.distributed": changes.fit_ddp,
-                "torch.distributed.tensor._random": changes.random_as_on_the_cpu,
+                "torch._dynamo": patches.force_eager,
+                "torch.distributed": patches.patch_ddp,
+                "torch.distributed.tensor._random": patches.disable_dtensor_rng_tracking,
             }
         )
 
-    driver = Driver(devices, timeline, memory, make_tensors)
-    pinning = pinned.Pinning(driver.turn)
-    driver.install(randoms.devices)
+    driver = FakeCudaDriver(devices, timeline, memory, enable_cuda_tensors)
+    pinning = pinned.PinnedMemoryPatches(driver.activate)
+    driver.install(generators.devices)
     events.install(timeline)
-    randoms.install()
-    storages.let_scripts_load()
-    pinning.turn_first()
-    device_class.replace()
-    changes.tell_torchscript(["device", *pinned.FACTORIES])
-    changes.refuse_graphs()
-    changes.refuse_replicas()
-    changes.refuse_strided_nesting_there()
-    changes.synchronize_with_the_cpu()
-    changes.let_scripts_profile()
-    changes.fit_cudnn()
-    return Report(driver)
+    generators.install()
+    storages.patch_storage_creation()
+    pinning.activate_on_first_pin()
+    device_class.install()
+    patches.register_torchscript_builtins(["device", *pinned.FACTORIES])
+    patches.reject_cuda_graphs()
+    patches.reject_data_parallel()
+    patches.reject_strided_nested_creation()
+    patches.allow_cpu_synchronize()
+    patches.patch_profiler()
+    patches.patch_cudnn()
+    return FakeCudaReport(driver)

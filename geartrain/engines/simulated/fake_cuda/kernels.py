@@ -1,8 +1,7 @@
-"""Kernels of the accelerator: each operation runs the CPU's kernel on the same memory, and its results are relabelled.
+"""Fake CUDA kernels, which run the CPU kernel on the same memory and relabel the results.
 
-They are registered with PyTorch's dispatcher, below autograd, so that derivatives, versions and views are its own.
-Operations that it makes of others stay as they are; all others are registered, also where there is a slower way through
-several kernels.
+They are registered with the dispatcher below autograd, so PyTorch itself handles derivatives, version counters and
+views. Implicit composite operators are left alone. All others are registered, even if a slower decomposition exists.
 """
 
 from __future__ import annotations
@@ -15,235 +14,252 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from geartrain.engines.simulated.fake_cuda import mixing, own_kernels
-from geartrain.engines.simulated.fake_cuda.backend import core, registrar
-from geartrain.engines.simulated.fake_cuda.labels import Labels
+from geartrain.engines.simulated.fake_cuda import cuda_only_kernels, device_checks
+from geartrain.engines.simulated.fake_cuda.backend import core, kernel_registrar
+from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
 
-Kernel = Callable[..., Any]
-Seen = Callable[[Any, tuple[Any, ...], dict[str, Any], Any], None]
-"""(operation, its arguments, those by keyword, its result), as a dispatch mode would see it."""
+KernelFn = Callable[..., Any]
+OpCallback = Callable[[Any, tuple[Any, ...], dict[str, Any], Any], None]
+"""Callback that receives (op, args, kwargs, result), as a dispatch mode would see them."""
 
-NATIVE = ("detach", "lift")
-"""They change nothing but the head of a tensor and run as they are, whatever the device."""
+PASSTHROUGH_OPS = ("detach", "lift")
+"""Operators that touch only tensor metadata and run unchanged on any device."""
 
-_HEADS = ("aten::set_", "aten::resize_", "aten::resize_as_")
-_KEYS = ("PrivateUse1", "CUDA")  # the second where a device that a script names gets there as it is
-_PLAIN = frozenset((int, float, bool, str, type(None), complex, torch.dtype, torch.layout, torch.memory_format))
-_TENSORS = frozenset((Tensor, Parameter))
+_METADATA_OPS = ("aten::set_", "aten::resize_", "aten::resize_as_")
+_DISPATCH_KEYS = ("PrivateUse1", "CUDA")  # "CUDA" covers device arguments that arrive untranslated
+_SCALAR_TYPES = frozenset((int, float, bool, str, type(None), complex, torch.dtype, torch.layout, torch.memory_format))
+_TENSOR_TYPES = frozenset((Tensor, Parameter))
 _CPU = torch.device("cpu")
-_index_of = core.TensorBase.get_device
+_device_index = core.TensorBase.get_device
 _dimensions = core.TensorBase.dim
-_set_head: Any = torch.ops.aten.set_.source_Tensor._op
+_set_metadata: Any = torch.ops.aten.set_.source_Tensor._op
 _alias: Any = torch.ops.aten.alias.default._op
 
 
-class Kernels:
-    """Runs operations of the accelerator's tensors.
+class FakeCudaKernels:
+    """Builds and registers the kernels of the fake CUDA device.
 
     Args:
-        labels: changes tensors' devices.
-        own: by name ("aten::mm.dtype"), kernels that the CPU lacks; they get and return CPU tensors.
-        created: told of each result with memory of its own.
-        current: the index of the current device.
-        seen: told of each operation when it is done.
-        drawing: makes a kernel that draws random numbers draw them from the right generator.
+        relabeler: Changes the device of a tensor.
+        extra_kernels: Kernels that the CPU lacks, by name ("aten::mm.dtype"). They take and return CPU tensors.
+        on_alloc: Called with each result that has its own storage.
+        current_device: Returns the index of the current device.
+        on_op: Called after each operator.
+        wrap_random: Wraps a random kernel so that it uses the right generator.
     """
 
     def __init__(
         self,
-        labels: Labels,
-        own: Mapping[str, Kernel],
-        created: Callable[[Tensor], None],
-        current: Callable[[], int],
-        seen: Seen | None = None,
-        drawing: Callable[[Kernel], Kernel] = lambda kernel: kernel,
+        relabeler: DeviceRelabeler,
+        extra_kernels: Mapping[str, KernelFn],
+        on_alloc: Callable[[Tensor], None],
+        current_device: Callable[[], int],
+        on_op: OpCallback | None = None,
+        wrap_random: Callable[[KernelFn], KernelFn] = lambda kernel: kernel,
     ) -> None:
-        self._labels, self._own, self._created, self._current = labels, own, created, current
-        self._seen, self._drawing = seen, drawing
+        self._relabeler, self._extra_kernels, self._on_alloc, self._current_device = (
+            relabeler,
+            extra_kernels,
+            on_alloc,
+            current_device,
+        )
+        self._on_op, self._wrap_random = on_op, wrap_random
 
-    def make(self, op: Any) -> Kernel:
-        """The kernel of one operation."""
+    def make_kernel(self, op: Any) -> KernelFn:
+        """Build the fake CUDA kernel for `op`."""
         schema = op._schema
-        call = self._own.get(_name(schema), op._op)
+        call = self._extra_kernels.get(_qualified_op_name(schema), op._op)
         written = [a for a in schema.arguments if a.alias_info and a.alias_info.is_write]
-        if torch.Tag.inplace_view in op.tags or schema.name in _HEADS:
-            kernel = self._heading(call)
+        if torch.Tag.inplace_view in op.tags or schema.name in _METADATA_OPS:
+            kernel = self._metadata_kernel(call)
         elif len(written) == 1 and written[0] is schema.arguments[0] and len(schema.returns) == 1:
-            kernel = self._in_place(call, mixing.is_checked(schema.name))
+            kernel = self._inplace_kernel(call, device_checks.requires_same_device(schema.name))
         elif written:
-            kernel = self._writing(call, schema)
+            kernel = self._mutating_kernel(call, schema)
         else:
-            views = any(r.alias_info for r in schema.returns)
-            kernel = self._making(call, views, mixing.is_checked(schema.name))
+            returns_view = any(r.alias_info for r in schema.returns)
+            kernel = self._functional_kernel(call, returns_view, device_checks.requires_same_device(schema.name))
         if torch.Tag.nondeterministic_seeded in op.tags:
-            kernel = self._drawing(kernel)
-        return self._watched(op, kernel) if self._seen else kernel
+            kernel = self._wrap_random(kernel)
+        return self._with_callback(op, kernel) if self._on_op else kernel
 
-    def _watched(self, op: Any, kernel: Kernel) -> Kernel:
-        seen = self._seen
-        assert seen is not None
+    def _with_callback(self, op: Any, kernel: KernelFn) -> KernelFn:
+        on_op = self._on_op
+        assert on_op is not None
 
         def run(*args: Any, **kwargs: Any) -> Any:
             result = kernel(*args, **kwargs)
-            seen(op, args, kwargs, result)
+            on_op(op, args, kwargs, result)
             return result
 
         return run
 
     def register(self) -> None:
-        """Give all kernels to the dispatcher, for good."""
-        aten, others = registrar("aten"), registrar("_")
-        has = core._dispatch_has_kernel_for_dispatch_key
+        """Permanently register all kernels with the dispatcher."""
+        aten, others = kernel_registrar("aten"), kernel_registrar("_")
+        has_kernel = core._dispatch_has_kernel_for_dispatch_key
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # where there was a way through other kernels, it is replaced
+            warnings.simplefilter("ignore")  # overriding composite kernels is intended
             for name in core._dispatch_get_all_op_names():
-                space, _, short = name.partition("::")
-                composed = has(name, "CompositeImplicitAutograd") and not has(name, "CPU")
-                if space == "aten" and short not in NATIVE and not composed:
-                    for key in _KEYS:
-                        aten.impl(short, key, self._later(short), False)
-        for key in _KEYS:
-            others.fallback(key, self._other(), False)
+                namespace, _, op_name = name.partition("::")
+                composed = has_kernel(name, "CompositeImplicitAutograd") and not has_kernel(name, "CPU")
+                if namespace == "aten" and op_name not in PASSTHROUGH_OPS and not composed:
+                    for key in _DISPATCH_KEYS:
+                        aten.impl(op_name, key, self._lazy_kernel(op_name), False)
+        for key in _DISPATCH_KEYS:
+            others.fallback(key, self._fallback_kernel(), False)
         for key in ("PrivateUse1", "AutogradPrivateUse1"):
-            aten.impl("scaled_dot_product_attention", key, own_kernels.attention, False)
-            aten.impl("ctc_loss.Tensor", key, own_kernels.ctc_loss, False)
+            aten.impl("scaled_dot_product_attention", key, cuda_only_kernels.attention, False)
+            aten.impl("ctc_loss.Tensor", key, cuda_only_kernels.ctc_loss, False)
 
-    def _later(self, name: str) -> Kernel:
-        """A kernel that is made when it is called for the first time: few of two thousand ever are."""
-        made: Kernel | None = None
+    def _lazy_kernel(self, name: str) -> KernelFn:
+        """Return a kernel that is built on first call, since few of the two thousand are ever used."""
+        cached: KernelFn | None = None
 
         def kernel(*args: Any, **kwargs: Any) -> Any:
-            nonlocal made
-            if made is None:
+            nonlocal cached
+            if cached is None:
                 base, _, overload = name.partition(".")
-                made = self.make(getattr(getattr(torch.ops.aten, base), overload or "default"))
-            return made(*args, **kwargs)
+                cached = self.make_kernel(getattr(getattr(torch.ops.aten, base), overload or "default"))
+            return cached(*args, **kwargs)
 
         return kernel
 
-    def _other(self) -> Kernel:
-        """For operations that other packages have registered for the CPU."""
-        made: dict[Any, Kernel] = {}
+    def _fallback_kernel(self) -> KernelFn:
+        """Return the fallback kernel for CPU operators registered by other packages."""
+        cache: dict[Any, KernelFn] = {}
 
         def kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
-            if op not in made:
-                made[op] = self.make(op)
-            return made[op](*args, **kwargs)
+            if op not in cache:
+                cache[op] = self.make_kernel(op)
+            return cache[op](*args, **kwargs)
 
         return kernel
 
     # --- arguments and results ----------------------------------------------------------------------------------------
 
-    def _given(self, value: Any) -> Any:
-        """An argument as the CPU's kernel takes it."""
+    def _to_cpu_arg(self, value: Any) -> Any:
+        """Convert an argument for the CPU kernel."""
         if isinstance(value, Tensor):
-            return self._labels.host(value) if _index_of(value) >= 0 else value
+            return self._relabeler.cpu_view(value) if _device_index(value) >= 0 else value
         if isinstance(value, list | tuple):
-            return [one if type(one) in _PLAIN else self._given(one) for one in value]
+            return [arg if type(arg) in _SCALAR_TYPES else self._to_cpu_arg(arg) for arg in value]
         if isinstance(value, torch.device):
             return _CPU
         return value
 
-    def _made(self, result: Any, index: int, views: bool) -> Any:
-        """A result as one of the accelerator."""
+    def _to_device_result(self, result: Any, index: int, returns_view: bool) -> Any:
+        """Relabel the result of a CPU kernel as being on device `index`."""
         if isinstance(result, Tensor):
-            if _index_of(result) >= 0:
+            if _device_index(result) >= 0:
                 return result  # a kernel may give the same tensor twice
-            self._labels.put(result, index)
-            if not views:
-                self._created(result)
+            self._relabeler.mark_cuda(result, index)
+            if not returns_view:
+                self._on_alloc(result)
             return result
         if isinstance(result, list | tuple):
-            made = [self._made(one, index, views) for one in result]
-            return made if type(result) is list else tuple(made)
+            converted = [self._to_device_result(item, index, returns_view) for item in result]
+            return converted if type(result) is list else tuple(converted)
         return result
 
-    def _index(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
-        """The device of the results; -1 for the CPU."""
+    def _output_device(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+        """Return the device index of an operator's outputs, or -1 for the CPU."""
         device = kwargs.get("device")
         if device is not None:
             if device.type == "cpu":
                 return -1
-            return self._current() if device.index is None else int(device.index)
-        for one in (*args, *kwargs.values()):
-            for tensor in one if isinstance(one, list | tuple) else (one,):
-                if isinstance(tensor, Tensor) and _index_of(tensor) >= 0:
-                    return int(_index_of(tensor))
-        return self._current()
+            return self._current_device() if device.index is None else int(device.index)
+        for arg in (*args, *kwargs.values()):
+            for tensor in arg if isinstance(arg, list | tuple) else (arg,):
+                if isinstance(tensor, Tensor) and _device_index(tensor) >= 0:
+                    return int(_device_index(tensor))
+        return self._current_device()
 
-    # --- what operations do with their arguments ----------------------------------------------------------------------
+    # --- kernel wrappers, by mutation behavior ---
 
-    def _making(self, call: Kernel, views: bool, checked: bool) -> Kernel:
-        """It makes new tensors, or views."""
-        given, made, host, find = self._given, self._made, self._labels.host, self._index
+    def _functional_kernel(self, call: KernelFn, returns_view: bool, check_devices: bool) -> KernelFn:
+        """Wrap an operator that returns new tensors or views."""
+        to_cpu_arg, to_device, cpu_view, output_device = (
+            self._to_cpu_arg,
+            self._to_device_result,
+            self._relabeler.cpu_view,
+            self._output_device,
+        )
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            index, here, hosts = -1, False, []
-            for one in args:
-                kind = type(one)
-                if kind in _TENSORS:
-                    at = _index_of(one)
-                    if at >= 0:
-                        here |= 0 <= index != at
-                        index, one = at, host(one)
-                    elif _dimensions(one):
-                        here = True
-                elif kind not in _PLAIN:
-                    here = here or (checked and kind is list and bool(one) and type(one[0]) in _TENSORS)
-                    one = given(one)
-                hosts.append(one)
-            if here and checked:
-                mixing.check(args)
+            index, maybe_mixed, cpu_args = -1, False, []
+            for arg in args:
+                arg_type = type(arg)
+                if arg_type in _TENSOR_TYPES:
+                    arg_device = _device_index(arg)
+                    if arg_device >= 0:
+                        maybe_mixed |= 0 <= index != arg_device
+                        index, arg = arg_device, cpu_view(arg)
+                    elif _dimensions(arg):
+                        maybe_mixed = True
+                elif arg_type not in _SCALAR_TYPES:
+                    maybe_mixed = maybe_mixed or (
+                        check_devices and arg_type is list and bool(arg) and type(arg[0]) in _TENSOR_TYPES
+                    )
+                    arg = to_cpu_arg(arg)
+                cpu_args.append(arg)
+            if maybe_mixed and check_devices:
+                device_checks.check_same_device(args)
             if kwargs:
-                index = find(args, kwargs)
-                return _unless(made, call(*hosts, **{name: given(one) for name, one in kwargs.items()}), index, views)
-            return made(call(*hosts), index if index >= 0 else find(args, kwargs), views)
+                index = output_device(args, kwargs)
+                return _relabel_unless_cpu(
+                    to_device,
+                    call(*cpu_args, **{name: to_cpu_arg(arg) for name, arg in kwargs.items()}),
+                    index,
+                    returns_view,
+                )
+            return to_device(call(*cpu_args), index if index >= 0 else output_device(args, kwargs), returns_view)
 
         return run
 
-    def _in_place(self, call: Kernel, checked: bool) -> Kernel:
-        """It writes into its first argument, and returns it."""
-        given, host = self._given, self._labels.host
+    def _inplace_kernel(self, call: KernelFn, check_devices: bool) -> KernelFn:
+        """Wrap an operator that mutates and returns its first argument."""
+        to_cpu_arg, cpu_view = self._to_cpu_arg, self._relabeler.cpu_view
 
         def run(target: Any, *args: Any, **kwargs: Any) -> Any:
-            there, hosts = _index_of(target), []
-            for one in args:
-                if type(one) in _TENSORS:
-                    at = _index_of(one)
-                    if at != there and checked and (at >= 0 or _dimensions(one)):
-                        mixing.check((target, *args))
-                    if at >= 0:
-                        one = host(one)
-                elif type(one) not in _PLAIN:
-                    one = given(one)
-                hosts.append(one)
-            target_here = host(target) if there >= 0 else target
+            target_device, cpu_args = _device_index(target), []
+            for arg in args:
+                if type(arg) in _TENSOR_TYPES:
+                    arg_device = _device_index(arg)
+                    if arg_device != target_device and check_devices and (arg_device >= 0 or _dimensions(arg)):
+                        device_checks.check_same_device((target, *args))
+                    if arg_device >= 0:
+                        arg = cpu_view(arg)
+                elif type(arg) not in _SCALAR_TYPES:
+                    arg = to_cpu_arg(arg)
+                cpu_args.append(arg)
+            cpu_target = cpu_view(target) if target_device >= 0 else target
             if kwargs:
-                call(target_here, *hosts, **{name: given(one) for name, one in kwargs.items()})
+                call(cpu_target, *cpu_args, **{name: to_cpu_arg(arg) for name, arg in kwargs.items()})
             else:
-                call(target_here, *hosts)
+                call(cpu_target, *cpu_args)
             return target
 
         return run
 
-    def _heading(self, call: Kernel) -> Kernel:
-        """It changes the head of its first argument: size, strides, storage."""
-        given = self._given
+    def _metadata_kernel(self, call: KernelFn) -> KernelFn:
+        """Wrap an operator that changes the size, strides or storage of its first argument."""
+        to_cpu_arg = self._to_cpu_arg
 
         def run(target: Tensor, *args: Any, **kwargs: Any) -> Any:
-            index = _index_of(target)
-            hosts = [given(one) for one in args]
-            self._labels.take(target)
+            index = _device_index(target)
+            cpu_args = [to_cpu_arg(arg) for arg in args]
+            self._relabeler.mark_cpu(target)
             try:
-                call(target, *hosts, **{name: given(one) for name, one in kwargs.items()})
+                call(target, *cpu_args, **{name: to_cpu_arg(arg) for name, arg in kwargs.items()})
             finally:
-                self._labels.put(target, index)
+                self._relabeler.mark_cuda(target, index)
             return target
 
         return run
 
-    def _writing(self, call: Kernel, schema: Any) -> Kernel:
-        """It writes into several arguments, or into `out`, and returns these, or nothing, or others besides."""
+    def _mutating_kernel(self, call: KernelFn, schema: Any) -> KernelFn:
+        """Wrap an operator that mutates several arguments or `out`, whatever it returns."""
         names = [a.name for a in schema.arguments]
         written = {a.name: a.alias_info.before_set for a in schema.arguments if a.alias_info and a.alias_info.is_write}
         outs = [a.name for a in schema.arguments if a.kwarg_only and a.name in written]
@@ -253,45 +269,47 @@ class Kernels:
         ]
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            hosts = {name: self._out(one) if name in outs else self._given(one) for name, one in kwargs.items()}
-            result = call(*[one if type(one) in _PLAIN else self._given(one) for one in args], **hosts)
+            cpu_args = {
+                name: self._to_cpu_out(arg) if name in outs else self._to_cpu_arg(arg) for name, arg in kwargs.items()
+            }
+            result = call(*[arg if type(arg) in _SCALAR_TYPES else self._to_cpu_arg(arg) for arg in args], **cpu_args)
             for name in outs:
-                self._follow(kwargs[name], hosts[name])
+                self._propagate_resize(kwargs[name], cpu_args[name])
             if not sources:
                 return None
             results = []
-            for source, one in zip(sources, result if len(sources) > 1 else (result,), strict=True):
+            for source, arg in zip(sources, result if len(sources) > 1 else (result,), strict=True):
                 if source is None:
-                    results.append(self._made(one, self._index(args, kwargs), False))
+                    results.append(self._to_device_result(arg, self._output_device(args, kwargs), False))
                 else:
                     results.append(kwargs[source] if source in kwargs else args[names.index(source)])
             return results[0] if len(results) == 1 else tuple(results)
 
         return run
 
-    def _out(self, value: Any) -> Any:
-        """A tensor to write into, which the kernel may resize."""
+    def _to_cpu_out(self, value: Any) -> Any:
+        """Return a CPU alias of an `out` argument that the kernel may resize."""
         if isinstance(value, Tensor):
             return (
-                _alias(self._labels.host(value)) if _index_of(value) >= 0 else value
-            )  # of itself, `host` keeps its size
-        return [self._out(one) for one in value]
+                _alias(self._relabeler.cpu_view(value)) if _device_index(value) >= 0 else value
+            )  # the detached view itself cannot be resized
+        return [self._to_cpu_out(arg) for arg in value]
 
-    def _follow(self, target: Any, host: Any) -> None:
-        """Where the kernel has resized what it wrote into, the accelerator's tensor is resized, too."""
+    def _propagate_resize(self, target: Any, cpu_view: Any) -> None:
+        """Resize a fake CUDA `out` tensor if the kernel resized its CPU alias."""
         if not isinstance(target, Tensor):
-            for one, its in zip(target, host, strict=True):
-                self._follow(one, its)
-        elif target is not host and (target.shape != host.shape or target.data_ptr() != host.data_ptr()):
-            index = _index_of(target)
-            self._labels.take(target)
-            _set_head(target, host)
-            self._labels.put(target, index)
+            for arg, cpu_item in zip(target, cpu_view, strict=True):
+                self._propagate_resize(arg, cpu_item)
+        elif target is not cpu_view and (target.shape != cpu_view.shape or target.data_ptr() != cpu_view.data_ptr()):
+            index = _device_index(target)
+            self._relabeler.mark_cpu(target)
+            _set_metadata(target, cpu_view)
+            self._relabeler.mark_cuda(target, index)
 
 
-def _unless(made: Kernel, result: Any, index: int, views: bool) -> Any:
-    return made(result, index, views) if index >= 0 else result
+def _relabel_unless_cpu(to_device: KernelFn, result: Any, index: int, returns_view: bool) -> Any:
+    return to_device(result, index, returns_view) if index >= 0 else result
 
 
-def _name(schema: Any) -> str:
+def _qualified_op_name(schema: Any) -> str:
     return f"{schema.name}.{schema.overload_name}" if schema.overload_name else str(schema.name)

@@ -1,8 +1,8 @@
-"""How much memory a rank's CUDA tensors take: what is allocated now, the most so far, and what was allocated and freed.
+"""Tracks the current, peak and cumulative memory use of a rank's fake CUDA tensors.
 
-Each storage is counted once, from the operation that makes it until nothing holds it any longer, autograd included.
-PyTorch's own allocator on a device gives out blocks of 512 bytes; so does this one. What it would keep back of freed
-memory is not modelled: reserved is the most that was ever allocated since the cache was emptied.
+Each storage is counted once, from its creation until its last reference is dropped, including references held by
+autograd. Sizes are rounded up to 512 bytes, as in PyTorch's allocator. Caching of freed blocks is not modeled: reserved
+memory is the peak allocation since the cache was last emptied.
 """
 
 from __future__ import annotations
@@ -15,78 +15,78 @@ from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.backend import core
 
-_BLOCK = 512
+_BLOCK_BYTES = 512
 _storage_of = core.TensorBase.untyped_storage
 
 
-class _Held(weakref.ref[Any]):
-    """A storage that is alive, with its device and bytes."""
+class _StorageRef(weakref.ref[Any]):
+    """Weak reference to a live storage, with its device index and size in bytes."""
 
     __slots__ = ("index", "nbytes")
     index: int
     nbytes: int
 
 
-class Memory:
-    """The allocations of each device.
+class FakeCudaMemory:
+    """Tracks the allocations on each fake CUDA device.
 
     Args:
-        total: bytes of a device.
+        total: Capacity of one device, in bytes.
     """
 
     def __init__(self, total: int) -> None:
         self._total = total
-        self._held: dict[int, _Held] = {}  # by identity: a storage that is gone has no hash
-        self._devices: dict[int, _Figures] = {}
+        self._live_storages: dict[int, _StorageRef] = {}  # by identity: a storage that is gone has no hash
+        self._devices: dict[int, _DeviceMemoryStats] = {}
 
-    def figures(self, index: int) -> _Figures:
-        """Those of one device."""
-        known = self._devices.get(index)
-        if known is None:
-            known = self._devices[index] = _Figures()
-        return known
+    def device_stats(self, index: int) -> _DeviceMemoryStats:
+        """Return the memory statistics of device `index`."""
+        stats = self._devices.get(index)
+        if stats is None:
+            stats = self._devices[index] = _DeviceMemoryStats()
+        return stats
 
-    def created(self, tensor: Tensor) -> None:
-        """A CUDA tensor with memory of its own has been made. Raises what PyTorch raises when there is too little."""
+    def on_alloc(self, tensor: Tensor) -> None:
+        """Record the storage of a new CUDA tensor. Raises `torch.OutOfMemoryError` if it does not fit."""
         storage = _storage_of(tensor)
-        held = _Held(storage, self._freed)
-        held.index = tensor.get_device()
-        held.nbytes = -(-storage.nbytes() // _BLOCK) * _BLOCK
-        figures = self.figures(held.index)
-        if figures.current + held.nbytes > self._total:
-            raise self._too_little(held, figures)
-        self._held[id(held)] = held
-        figures.take(held.nbytes)
+        ref = _StorageRef(storage, self._on_free)
+        ref.index = tensor.get_device()
+        ref.nbytes = -(-storage.nbytes() // _BLOCK_BYTES) * _BLOCK_BYTES
+        stats = self.device_stats(ref.index)
+        if stats.current + ref.nbytes > self._total:
+            raise self._oom_error(ref, stats)
+        self._live_storages[id(ref)] = ref
+        stats.allocate(ref.nbytes)
 
-    def _too_little(self, wanted: _Held, figures: _Figures) -> torch.OutOfMemoryError:
-        asked, total, taken = (f"{size / 2**30:.2f} GiB" for size in (wanted.nbytes, self._total, figures.current))
+    def _oom_error(self, request: _StorageRef, stats: _DeviceMemoryStats) -> torch.OutOfMemoryError:
+        requested, total, in_use = (f"{size / 2**30:.2f} GiB" for size in (request.nbytes, self._total, stats.current))
         return torch.OutOfMemoryError(
-            f"CUDA out of memory. Tried to allocate {asked}. GPU {wanted.index} has a total capacity of {total}, of "
-            f"which {taken} is allocated by PyTorch."
+            f"CUDA out of memory. Tried to allocate {requested}. GPU {request.index} has a total capacity of {total}, of "
+            f"which {in_use} is allocated by PyTorch."
         )
 
-    def _freed(self, held: _Held) -> None:
-        del self._held[id(held)]
-        self._devices[held.index].give(held.nbytes)
+    def _on_free(self, ref: _StorageRef) -> None:
+        del self._live_storages[id(ref)]
+        self._devices[ref.index].free(ref.nbytes)
 
-    def resized(self, storage: Any, nbytes: int) -> None:
-        """A storage has another size than before, as when FSDP frees parameters that it has gathered."""
-        for held in self._held.values():
-            if held() is storage:
-                figures, blocks = self._devices[held.index], -(-nbytes // _BLOCK) * _BLOCK
-                figures.give(held.nbytes)
-                figures.take(blocks)
-                held.nbytes = blocks
+    def on_resize(self, storage: Any, nbytes: int) -> None:
+        """Record a storage resize, as when FSDP frees unsharded parameters."""
+        for ref in self._live_storages.values():
+            if ref() is storage:
+                stats, blocks = self._devices[ref.index], -(-nbytes // _BLOCK_BYTES) * _BLOCK_BYTES
+                stats.free(ref.nbytes)
+                stats.allocate(blocks)
+                ref.nbytes = blocks
 
 
-class _Figures:
-    """Bytes of one device."""
+class _DeviceMemoryStats:
+    """Allocator statistics of one device, in bytes and allocation counts."""
 
     def __init__(self) -> None:
         self.current = self.peak = self.reserved = self.reserved_peak = self.allocated = self.freed = 0
         self.count = self.count_peak = self.allocations = self.frees = 0
 
-    def take(self, nbytes: int) -> None:
+    def allocate(self, nbytes: int) -> None:
         self.current += nbytes
         self.allocated += nbytes
         self.allocations += 1
@@ -96,7 +96,7 @@ class _Figures:
         self.reserved = max(self.reserved, self.current)
         self.reserved_peak = max(self.reserved_peak, self.reserved)
 
-    def give(self, nbytes: int) -> None:
+    def free(self, nbytes: int) -> None:
         self.current -= nbytes
         self.freed += nbytes
         self.frees += 1
@@ -112,20 +112,22 @@ class _Figures:
         self.reserved = self.current
 
     def stats(self) -> dict[str, Any]:
-        """As `torch.cuda.memory_stats_as_nested_dict` gives them."""
-        bytes_ = _entry(self.current, self.peak, self.allocated, self.freed)
-        blocks = _entry(self.count, self.count_peak, self.allocations, self.frees)
-        reserved = _entry(self.reserved, self.reserved_peak, self.reserved_peak, self.reserved_peak - self.reserved)
-        none = _entry(0, 0, 0, 0)
+        """Return the statistics in the format of `torch.cuda.memory_stats_as_nested_dict`."""
+        bytes_ = _stats_entry(self.current, self.peak, self.allocated, self.freed)
+        blocks = _stats_entry(self.count, self.count_peak, self.allocations, self.frees)
+        reserved = _stats_entry(
+            self.reserved, self.reserved_peak, self.reserved_peak, self.reserved_peak - self.reserved
+        )
+        zeros = _stats_entry(0, 0, 0, 0)
         return {
-            "allocation": blocks, "segment": blocks, "active": blocks, "inactive_split": none,
+            "allocation": blocks, "segment": blocks, "active": blocks, "inactive_split": zeros,
             "allocated_bytes": bytes_, "active_bytes": bytes_, "requested_bytes": bytes_, "reserved_bytes": reserved,
-            "inactive_split_bytes": none, "oversize_allocations": none["all"], "oversize_segments": none["all"],
+            "inactive_split_bytes": zeros, "oversize_allocations": zeros["all"], "oversize_segments": zeros["all"],
             "num_alloc_retries": 0, "num_ooms": 0, "num_sync_all_streams": 0, "num_device_alloc": self.allocations,
             "num_device_free": self.frees, "max_split_size": -1,
         }  # fmt: skip
 
 
-def _entry(current: int, peak: int, allocated: int, freed: int) -> dict[str, Any]:
-    figures = {"current": current, "peak": peak, "allocated": allocated, "freed": freed}
-    return {"all": figures, "small_pool": dict.fromkeys(figures, 0), "large_pool": figures}
+def _stats_entry(current: int, peak: int, allocated: int, freed: int) -> dict[str, Any]:
+    stats = {"current": current, "peak": peak, "allocated": allocated, "freed": freed}
+    return {"all": stats, "small_pool": dict.fromkeys(stats, 0), "large_pool": stats}

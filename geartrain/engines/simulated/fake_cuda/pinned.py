@@ -1,7 +1,7 @@
-"""Pinned memory: ordinary memory that says of itself that it is pinned.
+"""Fake pinned memory: ordinary CPU memory that reports itself as pinned.
 
-PyTorch takes it from an allocator of the accelerator, which a stand-in in Python cannot give it. So the flag is taken
-off what scripts ask for, and put on the storage that they get.
+PyTorch gets pinned memory from the accelerator's allocator, which a Python backend cannot provide. The `pin_memory`
+argument is therefore stripped from calls and recorded as a flag on the resulting storage.
 """
 
 from __future__ import annotations
@@ -38,80 +38,80 @@ FACTORIES = [
     "zeros_like",
 ]
 
-METHODS = ["new_empty", "new_empty_strided", "new_full", "new_ones", "new_zeros"]
+FACTORY_METHODS = ["new_empty", "new_empty_strided", "new_full", "new_ones", "new_zeros"]
 
 _storage_of = core.TensorBase.untyped_storage
 
 
-class Pinning:
-    """What makes pinned tensors, pins them and asks: replaced for good once a script has turned to its GPUs.
+class PinnedMemoryPatches:
+    """Patches tensor factories, `pin_memory` and `is_pinned`; permanently once a GPU is used.
 
     Args:
-        turn: turns the script to its GPUs; then `install` is called.
+        activate: Activates the fake GPUs, which in turn calls `install`.
     """
 
-    def __init__(self, turn: Callable[[], None]) -> None:
-        self._turn = turn
-        self._plain: Mapping[Any, Mapping[str, Callable[..., Tensor]]] = {
+    def __init__(self, activate: Callable[[], None]) -> None:
+        self._activate = activate
+        self._originals: Mapping[Any, Mapping[str, Callable[..., Tensor]]] = {
             torch: {name: getattr(torch, name) for name in FACTORIES},
-            Tensor: {name: getattr(Tensor, name) for name in METHODS},
+            Tensor: {name: getattr(Tensor, name) for name in FACTORY_METHODS},
         }
 
-    def turn_first(self) -> None:
-        """Let the first tensor that a script pins turn it to its GPUs, as it initialises CUDA where there is one."""
+    def activate_on_first_pin(self) -> None:
+        """Make the first pinned tensor activate the fake GPUs, just as it would initialize real CUDA."""
         tensor: Any = Tensor
 
         def pin(unpinned: Tensor, device: Any = None) -> Tensor:
-            self._turn()
+            self._activate()
             return unpinned.pin_memory()
 
         tensor.pin_memory = pin
-        self._replace(self._turning)
+        self._wrap_factories(self._activating_factory)
 
-    def leave(self) -> None:
-        """Give PyTorch its own functions back, for a script that compiles before it turns to a GPU."""
-        self._replace(lambda place, name, factory: factory)
+    def restore_factories(self) -> None:
+        """Restore PyTorch's tensor factories, for a script that compiles before it uses a GPU."""
+        self._wrap_factories(lambda owner, name, factory: factory)
 
     def install(self) -> None:
-        """The script has turned to its GPUs."""
+        """Install the fake pinning functions once the script has used a GPU."""
         tensor: Any = Tensor
         tensor.pin_memory, tensor.is_pinned = _pin, _is_pinned
-        self._replace(lambda place, name, factory: _taking_flag(factory))
+        self._wrap_factories(lambda owner, name, factory: _pinning_factory(factory))
 
-    def _replace(self, made: Callable[[Any, str, Callable[..., Tensor]], Callable[..., Tensor]]) -> None:
-        for place, factories in self._plain.items():
+    def _wrap_factories(self, wrap: Callable[[Any, str, Callable[..., Tensor]], Callable[..., Tensor]]) -> None:
+        for owner, factories in self._originals.items():
             for name, factory in factories.items():
-                setattr(place, name, made(place, name, factory))
+                setattr(owner, name, wrap(owner, name, factory))
 
-    def _turning(self, place: Any, name: str, factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    def _activating_factory(self, owner: Any, name: str, factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
         @functools.wraps(factory)
-        def make(*args: Any, **kwargs: Any) -> Tensor:
+        def wrapper(*args: Any, **kwargs: Any) -> Tensor:
             if not kwargs.get("pin_memory"):
                 return factory(*args, **kwargs)
-            self._turn()
-            made: Tensor = getattr(place, name)(*args, **kwargs)
-            return made
+            self._activate()
+            result: Tensor = getattr(owner, name)(*args, **kwargs)
+            return result
 
-        return make
+        return wrapper
 
 
-def _marked(tensor: Tensor) -> Tensor:
+def _mark_pinned(tensor: Tensor) -> Tensor:
     _storage_of(tensor).pinned = True
     return tensor
 
 
-def _taking_flag(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _pinning_factory(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(factory)
-    def make(*args: Any, **kwargs: Any) -> Tensor:
-        return _marked(factory(*args, **kwargs)) if kwargs.pop("pin_memory", False) else factory(*args, **kwargs)
+    def wrapper(*args: Any, **kwargs: Any) -> Tensor:
+        return _mark_pinned(factory(*args, **kwargs)) if kwargs.pop("pin_memory", False) else factory(*args, **kwargs)
 
-    return make
+    return wrapper
 
 
 def _pin(self: Tensor, device: Any = None) -> Tensor:
     if self.is_cuda:
         raise RuntimeError(f"cannot pin '{self.type()}' only dense CPU tensors can be pinned")
-    return self if _is_pinned(self) else _marked(self.clone())
+    return self if _is_pinned(self) else _mark_pinned(self.clone())
 
 
 def _is_pinned(self: Tensor, device: Any = None) -> bool:
@@ -119,8 +119,8 @@ def _is_pinned(self: Tensor, device: Any = None) -> bool:
 
 
 @functools.cache
-def let_core_pin() -> list[torch.library.Library]:
-    """Let PyTorch's core have such memory, too: a few microseconds for each tensor that it makes like another one."""
+def enable_cpp_pinning() -> list[torch.library.Library]:
+    """Let C++ code allocate fake pinned memory. Adds a few microseconds per `empty_strided` call."""
     library = torch.library.Library("aten", "IMPL")
     empty: Any = torch.ops.aten.empty.memory_format
 
@@ -134,8 +134,8 @@ def let_core_pin() -> list[torch.library.Library]:
         pin_memory: bool | None = None,
     ) -> Tensor:
         last = sum((length - 1) * step for length, step in zip(size, stride, strict=True))
-        made = empty([last + 1 if 0 not in size else 0], dtype=dtype).as_strided_(size, stride)
-        return _marked(made) if pin_memory else made
+        result = empty([last + 1 if 0 not in size else 0], dtype=dtype).as_strided_(size, stride)
+        return _mark_pinned(result) if pin_memory else result
 
     library.impl("empty_strided", empty_strided, "CPU")
     library.impl("is_pinned", _is_pinned, "CPU")

@@ -1,4 +1,4 @@
-"""Steps of recurrent layers, which CUDA has as one kernel each and the CPU has not. CPU tensors, as in `own_kernels`.
+"""CPU implementations of CUDA's fused LSTM and GRU cell kernels.
 
 LSTM    i, f, o = sigmoid(gates), g = tanh(gates)      c' = f c + i g      h' = o tanh(c')
 GRU     r, z = sigmoid(gates)      n = tanh(x_n + r h_n)      h' = n + z (h - n)
@@ -17,55 +17,58 @@ def _with_bias(gates: Tensor, bias: Tensor | None) -> Tensor:
 
 
 def lstm_cell(
-    from_input: Tensor, from_state: Tensor, cell: Tensor, input_bias: Tensor | None, state_bias: Tensor | None
+    input_gates: Tensor, hidden_gates: Tensor, cell: Tensor, input_bias: Tensor | None, state_bias: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """New state, new cell, and the gates for backward."""
-    gates = _with_bias(from_state, state_bias) + _with_bias(from_input, input_bias)
+    """Return the new hidden state, the new cell state, and the gates saved for backward."""
+    gates = _with_bias(hidden_gates, state_bias) + _with_bias(input_gates, input_bias)
     i, f, g, o = gates.chunk(4, 1)
     i, f, g, o = i.sigmoid(), f.sigmoid(), g.tanh(), o.sigmoid()
-    new = f * cell + i * g
-    return o * new.tanh(), new, torch.cat([i, f, g, o], 1)
+    new_cell = f * cell + i * g
+    return o * new_cell.tanh(), new_cell, torch.cat([i, f, g, o], 1)
 
 
 def lstm_cell_backward(
-    grad_state: Tensor | None, grad_cell: Tensor | None, cell: Tensor, new: Tensor, gates: Tensor, has_bias: bool
+    grad_state: Tensor | None, grad_cell: Tensor | None, cell: Tensor, new_cell: Tensor, gates: Tensor, has_bias: bool
 ) -> tuple[Any, ...]:
     """Gradients of the gates, the cell and the biases."""
     i, f, g, o = gates.chunk(4, 1)
-    shown = new.tanh()
-    by_state = torch.zeros_like(new) if grad_state is None else grad_state
-    by_cell = by_state * o * (1 - shown**2) + (0 if grad_cell is None else grad_cell)
-    inner = torch.cat(
+    tanh_cell = new_cell.tanh()
+    grad_h = torch.zeros_like(new_cell) if grad_state is None else grad_state
+    grad_c = grad_h * o * (1 - tanh_cell**2) + (0 if grad_cell is None else grad_cell)
+    grad_gates = torch.cat(
         [
-            by_cell * g * i * (1 - i),
-            by_cell * cell * f * (1 - f),
-            by_cell * i * (1 - g**2),
-            by_state * shown * o * (1 - o),
+            grad_c * g * i * (1 - i),
+            grad_c * cell * f * (1 - f),
+            grad_c * i * (1 - g**2),
+            grad_h * tanh_cell * o * (1 - o),
         ],
         1,
     )
-    return inner, by_cell * f, inner.sum(0) if has_bias else None
+    return grad_gates, grad_c * f, grad_gates.sum(0) if has_bias else None
 
 
 def gru_cell(
-    from_input: Tensor, from_state: Tensor, state: Tensor, input_bias: Tensor | None, state_bias: Tensor | None
+    input_gates: Tensor, hidden_gates: Tensor, state: Tensor, input_bias: Tensor | None, state_bias: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    """The new state, and what backward needs."""
-    x_r, x_z, x_n = _with_bias(from_input, input_bias).chunk(3, 1)
-    h_r, h_z, h_n = _with_bias(from_state, state_bias).chunk(3, 1)
+    """Return the new hidden state and the workspace saved for backward."""
+    x_r, x_z, x_n = _with_bias(input_gates, input_bias).chunk(3, 1)
+    h_r, h_z, h_n = _with_bias(hidden_gates, state_bias).chunk(3, 1)
     r, z = (x_r + h_r).sigmoid(), (x_z + h_z).sigmoid()
     n = (x_n + r * h_n).tanh()
     return n + z * (state - n), torch.cat([r, z, n, state, h_n], 1)
 
 
-def gru_cell_backward(grad: Tensor, kept: Tensor, has_bias: bool) -> tuple[Any, ...]:
-    """Gradients of both parts of the gates, the state and both biases."""
-    r, z, n, state, h_n = kept.chunk(5, 1)
-    by_n = grad * (1 - z) * (1 - n**2)
-    by_r, by_z = by_n * h_n * r * (1 - r), grad * (state - n) * z * (1 - z)
-    inputs, states = torch.cat([by_r, by_z, by_n], 1), torch.cat([by_r, by_z, by_n * r], 1)
-    biases = (inputs.sum(0), states.sum(0)) if has_bias else (None, None)
-    return inputs, states, grad * z, *biases
+def gru_cell_backward(grad: Tensor, workspace: Tensor, has_bias: bool) -> tuple[Any, ...]:
+    """Return the gradients of the input gates, the hidden gates, the state and both biases."""
+    r, z, n, state, h_n = workspace.chunk(5, 1)
+    grad_n = grad * (1 - z) * (1 - n**2)
+    grad_r, grad_z = grad_n * h_n * r * (1 - r), grad * (state - n) * z * (1 - z)
+    grad_input_gates, grad_hidden_gates = (
+        torch.cat([grad_r, grad_z, grad_n], 1),
+        torch.cat([grad_r, grad_z, grad_n * r], 1),
+    )
+    biases = (grad_input_gates.sum(0), grad_hidden_gates.sum(0)) if has_bias else (None, None)
+    return grad_input_gates, grad_hidden_gates, grad * z, *biases
 
 
 KERNELS = {
@@ -74,4 +77,4 @@ KERNELS = {
     "aten::_thnn_fused_gru_cell": gru_cell,
     "aten::_thnn_fused_gru_cell_backward": gru_cell_backward,
 }
-"""By name."""
+"""Fused RNN cell kernels, keyed by operator name."""

@@ -1,7 +1,7 @@
-"""Sparse tensors of the accelerator, such as gradients of `Embedding(sparse=True)`.
+"""Sparse tensors on the fake CUDA device, such as the gradients of `Embedding(sparse=True)`.
 
-Such a tensor has a label of its own, and so have the indices and values in it. An operation gets a sparse tensor of the
-CPU on the same memory; what it makes is labelled outside and inside.
+A sparse tensor, its indices and its values each have their own device label. An operator receives a sparse CPU tensor
+that shares their memory, and all three labels are set on its result.
 """
 
 from __future__ import annotations
@@ -13,91 +13,104 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import core, registrar
-from geartrain.engines.simulated.fake_cuda.labels import Labels
+from geartrain.engines.simulated.fake_cuda.backend import core, kernel_registrar
+from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
 
-KEYS = ("SparsePrivateUse1", "SparseCUDA")
+DISPATCH_KEYS = ("SparsePrivateUse1", "SparseCUDA")
 
 _indices: Any = torch.ops.aten._indices.default._op
 _values: Any = torch.ops.aten._values.default._op
-_whole: Any = torch.ops.aten.is_coalesced.default._op
-_PARTS = ("aten::_indices", "aten::_values", "aten::is_coalesced", "aten::_nnz", "aten::sparse_dim", "aten::dense_dim")
-_index_of = core.TensorBase.get_device
+_is_coalesced: Any = torch.ops.aten.is_coalesced.default._op
+_ACCESSOR_OPS = (
+    "aten::_indices",
+    "aten::_values",
+    "aten::is_coalesced",
+    "aten::_nnz",
+    "aten::sparse_dim",
+    "aten::dense_dim",
+)
+_device_index = core.TensorBase.get_device
 
 
 class SparseKernels:
-    """Runs operations that a sparse tensor takes part in.
+    """Runs operators that involve sparse fake CUDA tensors.
 
     Args:
-        labels: changes tensors' devices.
-        current: the index of the current device.
+        relabeler: Changes the device of a tensor.
+        current_device: Returns the index of the current device.
     """
 
-    def __init__(self, labels: Labels, current: Callable[[], int]) -> None:
-        self._labels, self._current = labels, current
+    def __init__(self, relabeler: DeviceRelabeler, current_device: Callable[[], int]) -> None:
+        self._relabeler, self._current_device = relabeler, current_device
 
     def register(self) -> None:
-        """Give them to the dispatcher, for good."""
-        aten, others = registrar("aten"), registrar("_")
+        """Permanently register the sparse kernels with the dispatcher."""
+        aten, others = kernel_registrar("aten"), kernel_registrar("_")
         names = [name for name in core._dispatch_get_all_op_names() if name.startswith("aten::")]
-        own = [name for name in names if core._dispatch_has_kernel_for_dispatch_key(name, "SparseCPU")]
-        for key in KEYS:
+        sparse_ops = [name for name in names if core._dispatch_has_kernel_for_dispatch_key(name, "SparseCPU")]
+        for key in DISPATCH_KEYS:
             others.fallback(key, self._run, False)
-            for name in own:  # where a general way through others takes them for dense
+            for name in sparse_ops:  # a composite kernel would treat the tensors as dense
                 base, _, overload = name.removeprefix("aten::").partition(".")
                 op = getattr(getattr(torch.ops.aten, base), overload or "default")
                 aten.impl(name.removeprefix("aten::"), key, functools.partial(self._run, op), False)
 
     def _run(self, op: Any, *args: Any, **kwargs: Any) -> Any:
-        if op._schema.name in _PARTS:
-            return self._inside(args[0], op._op)
-        schema, index = op._schema, self._index((*args, *kwargs.values()))
-        changed = args[0] if schema.arguments and schema.arguments[0].is_write else None
-        hosts = [self._given(one) for one in args]
-        result = op._op(*hosts, **{name: self._given(one) for name, one in kwargs.items()})
-        if changed is None:
-            return self._made(result, index)
-        if changed.is_sparse:  # its indices and values may be others now
-            changed.data = self._made(hosts[0], index)
-        return changed
+        if op._schema.name in _ACCESSOR_OPS:
+            return self._call_accessor(args[0], op._op)
+        schema, index = op._schema, self._output_device((*args, *kwargs.values()))
+        mutated = args[0] if schema.arguments and schema.arguments[0].is_write else None
+        cpu_args = [self._to_cpu_arg(item) for item in args]
+        result = op._op(*cpu_args, **{name: self._to_cpu_arg(item) for name, item in kwargs.items()})
+        if mutated is None:
+            return self._to_device_result(result, index)
+        if mutated.is_sparse:  # its indices and values may have been replaced
+            mutated.data = self._to_device_result(cpu_args[0], index)
+        return mutated
 
-    def _index(self, values: Any) -> int:
-        found = [_index_of(one) for one in values if isinstance(one, Tensor)]
-        return max(found) if found else int(self._current())
+    def _output_device(self, values: Any) -> int:
+        device_indices = [_device_index(item) for item in values if isinstance(item, Tensor)]
+        return max(device_indices) if device_indices else int(self._current_device())
 
-    def _inside(self, tensor: Tensor, part: Callable[[Tensor], Any]) -> Any:
-        """What lies in a sparse tensor, or is known of it."""
-        index = _index_of(tensor)
-        self._labels.take(tensor)
+    def _call_accessor(self, tensor: Tensor, accessor: Callable[[Tensor], Any]) -> Any:
+        """Read a component or property of a sparse tensor while it is temporarily labeled as CPU."""
+        index = _device_index(tensor)
+        self._relabeler.mark_cpu(tensor)
         try:
-            return part(tensor)
+            return accessor(tensor)
         finally:
-            self._labels.put(tensor, index)
+            self._relabeler.mark_cuda(tensor, index)
 
-    def _given(self, value: Any) -> Any:
+    def _to_cpu_arg(self, value: Any) -> Any:
         if isinstance(value, list | tuple):
-            return [self._given(one) for one in value]
+            return [self._to_cpu_arg(item) for item in value]
         if isinstance(value, torch.device):
             return torch.device("cpu")
-        return self.host(value) if isinstance(value, Tensor) and _index_of(value) >= 0 else value
+        return self.cpu_view(value) if isinstance(value, Tensor) and _device_index(value) >= 0 else value
 
-    def host(self, tensor: Tensor) -> Tensor:
-        """The CPU tensor of the same memory."""
+    def cpu_view(self, tensor: Tensor) -> Tensor:
+        """Return a CPU tensor that shares memory with a dense or sparse fake CUDA tensor."""
         if not tensor.is_sparse:
-            return self._labels.host(tensor)
-        indices, values = (self._labels.host(self._inside(tensor, part)) for part in (_indices, _values))
-        made: Tensor = torch.sparse_coo_tensor(
-            indices, values, tensor.shape, check_invariants=False, is_coalesced=self._inside(tensor, _whole)
+            return self._relabeler.cpu_view(tensor)
+        indices, values = (
+            self._relabeler.cpu_view(self._call_accessor(tensor, accessor)) for accessor in (_indices, _values)
         )
-        return made
+        view: Tensor = torch.sparse_coo_tensor(
+            indices,
+            values,
+            tensor.shape,
+            check_invariants=False,
+            is_coalesced=self._call_accessor(tensor, _is_coalesced),
+        )
+        return view
 
-    def _made(self, result: Any, index: int) -> Any:
+    def _to_device_result(self, result: Any, index: int) -> Any:
         if isinstance(result, list | tuple):
-            return type(result)([self._made(one, index) for one in result])
-        if isinstance(result, Tensor) and index >= 0 > _index_of(result):
+            return type(result)([self._to_device_result(item, index) for item in result])
+        if isinstance(result, Tensor) and index >= 0 > _device_index(result):
             if result.is_sparse:
-                for part in (_indices(result), _values(result)):
-                    if _index_of(part) < 0:
-                        self._labels.put(part, index)
-            self._labels.put(result, index)
+                for component in (_indices(result), _values(result)):
+                    if _device_index(component) < 0:
+                        self._relabeler.mark_cuda(component, index)
+            self._relabeler.mark_cuda(result, index)
         return result

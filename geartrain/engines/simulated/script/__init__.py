@@ -1,5 +1,6 @@
-"""Ranks as forked processes on the kernel's virtual clock: what a script's rank sees is a process, because it is one.
+"""Simulates an unmodified script by running each rank in a forked process under the virtual clock.
 
-`memory` holds the tensors that ranks exchange, `link` is a rank's end of the line to the kernel, `agent` the kernel's
-end, `group` and `store` are what `torch.distributed` finds in a rank, `start` forks and ends the processes.
+`shared_memory` holds the tensors that ranks exchange. `client` is a rank's end of its connection to the scheduler, and
+`proxy` is the scheduler's end. `group` and `store` implement `torch.distributed` inside a rank. `processes` forks and
+terminates the ranks.
 """

@@ -1,7 +1,7 @@
-"""`time` as the program of a simulated rank finds it: reading it gives virtual time, sleeping passes it.
+"""Patches `time` in a simulated rank, so that clocks and `sleep` use virtual time.
 
-What only real time can bring on lasts as in reality: threads that exchange nothing with other ranks, and the standard
-library's waits with a timeout for a thread or a process.
+Real time still applies in threads that never communicate with other ranks, and in the standard library's timed waits
+for threads and processes.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, NamedTuple
 
-from geartrain.common.torch_compat.compiler import never_compiled
-from geartrain.engines.simulated.core.scheduler import Activity
-from geartrain.engines.simulated.script.link import Link, alone, of_process, of_thread
+from geartrain.common.torch_compat.compiler import disable_compile
+from geartrain.engines.simulated.core.scheduler import SimThread
+from geartrain.engines.simulated.script.client import SchedulerClient, is_single_threaded, main_client, thread_client
 
 EPOCH = 1_767_225_600.0
-"""What `time.time()` says at the start of a run: 2026-01-01, fixed so that two runs are the same."""
+"""Value of `time.time()` at the start of a run: 2026-01-01, fixed for reproducibility."""
 
 _CLOCKS: dict[str, tuple[float, int | None]] = {
     "time": (EPOCH, None),
@@ -36,62 +36,63 @@ _CLOCKS: dict[str, tuple[float, int | None]] = {
     "thread_time": (0.0, None),
     "thread_time_ns": (0.0, 10**9),
 }
-"""Name -> (what it says at the start, units in a second where it counts whole ones)."""
+"""Maps each `time` function to (initial value, ticks per second if it returns an integer)."""
 
-_WAITING = frozenset({"concurrent", "multiprocessing", "queue", "subprocess", "threading"})
+_REAL_TIME_PACKAGES = frozenset({"concurrent", "multiprocessing", "queue", "subprocess", "threading"})
 """Packages of the standard library that measure how long they have waited for a thread or a process."""
 
 _read_real = time.perf_counter
 
 
-def install_clock(link: Link) -> Clock:
-    """Make this process's clocks virtual, for good. Processes that the rank starts have the real ones."""
-    clock = Clock(link)
+def install_clock(client: SchedulerClient) -> ScriptClock:
+    """Permanently switch this process to virtual time. Its child processes keep the real clocks."""
+    clock = ScriptClock(client)
     for name, (base, scale) in _CLOCKS.items():
-        setattr(time, name, _virtual(getattr(time, name), clock, base, scale))
-    setattr(time, "sleep", _sleep(time.sleep, clock))  # noqa: B010
+        setattr(time, name, _wrap_clock(getattr(time, name), clock, base, scale))
+    setattr(time, "sleep", _wrap_sleep(time.sleep, clock))  # noqa: B010
     event_loops: Any = selectors.DefaultSelector
-    event_loops.select = _select(event_loops.select, clock)
+    event_loops.select = _wrap_select(event_loops.select, clock)
     return clock
 
 
-class Clock(threading.local):
-    """Says what time it is in a rank, which costs nothing, however often it is asked.
+class ScriptClock(threading.local):
+    """The per-thread clock of a rank process. Reading it takes no virtual time.
 
-    Only a loop that waits by doing nothing else lets time pass, so that it ends. Each thread has a clock of its own; it
-    goes in real time in those that take no part in the simulated world.
+    The exception is a loop that spins on the clock, where time advances so that the loop can end. Threads that are not
+    part of the simulation see real time.
 
     Args:
-        main: the link of the rank's main program.
+        main: Scheduler client of the rank's main thread.
     """
 
-    LOOK = 1000
-    """Readings at one moment after which it looks from where they come, and those that a known waiting loop has free
-    (chosen)."""
-    FREE: Mapping[bool, int] = {False: 100_000, True: 10_000_000}
-    """Readings from one loop after which that is a waiting one, by whether it is a `for` loop, which mostly ends by
-    itself (chosen)."""
-    STEP = 1e-7, 1e-2
-    """Least and most seconds that a reading in such a loop takes (chosen)."""
+    CHECK_INTERVAL = 1000
+    """Clock reads between busy-wait checks, and the free reads of a known busy-wait loop (heuristic)."""
+    FREE_READS: Mapping[bool, int] = {False: 100_000, True: 10_000_000}
+    """Clock reads after which a loop counts as busy-waiting (heuristic).
 
-    def __init__(self, main: Link) -> None:
-        self._moment, self._reads, self._next_look = -1.0, 0, self.LOOK
-        self._loop: Loop | None = None
-        self._since, self._waited = 0, 0.0
-        self._waiting: set[tuple[Any, int]] = set()
-        self._first = main.activity.now, _read_real()
+    The key is whether it is a `for` loop, which usually ends by itself.
+    """
+    READ_COST_RANGE = 1e-7, 1e-2
+    """Minimum and maximum seconds that a clock read takes in a busy-wait loop (heuristic)."""
+
+    def __init__(self, main: SchedulerClient) -> None:
+        self._last_time, self._reads, self._next_check = -1.0, 0, self.CHECK_INTERVAL
+        self._loop: RunningLoop | None = None
+        self._loop_start_reads, self._waited = 0, 0.0
+        self._busy_wait_loops: set[tuple[Any, int]] = set()
+        self._origin = main.sim_thread.now, _read_real()
         self._real_since: list[tuple[float, float]] = []
 
     @property
-    def real(self) -> bool:
-        """Whether it goes in real time."""
-        return bool(self._real_since) or of_thread() is None
+    def is_real_time(self) -> bool:
+        """Whether the calling thread currently sees real time."""
+        return bool(self._real_since) or thread_client() is None
 
     @contextmanager
     def in_real_time(self) -> Iterator[None]:
-        """Inside, clocks go and sleeping lasts as in reality, for code that measures itself or waits for files.
+        """Use real time in the calling thread, for code that times itself or waits for files.
 
-        That holds for the calling thread. Afterwards it is as late as before.
+        Virtual time is unchanged on exit.
         """
         self._real_since.append((self.now(), _read_real()))
         try:
@@ -101,62 +102,64 @@ class Clock(threading.local):
 
     def now(self) -> float:
         """Seconds since the run began."""
-        link = of_thread()
-        if link is None or self._real_since:
-            moment, since = self._real_since[0] if self._real_since else self._first
-            return moment + _read_real() - since
-        activity = link.activity
-        activity.read_at = activity.polls
-        if activity.now != self._moment:
-            self._moment, self._reads, self._next_look, self._loop = activity.now, 0, self.LOOK, None
+        client = thread_client()
+        if client is None or self._real_since:
+            virtual_start, real_start = self._real_since[0] if self._real_since else self._origin
+            return virtual_start + _read_real() - real_start
+        thread = client.sim_thread
+        thread.polls_at_last_read = thread.polls
+        if thread.now != self._last_time:
+            self._last_time, self._reads, self._next_check, self._loop = thread.now, 0, self.CHECK_INTERVAL, None
         self._reads += 1
-        if self._reads >= self._next_look:
-            self._look(activity, sys._getframe(2))
-        return activity.now
+        if self._reads >= self._next_check:
+            self._advance_if_spinning(thread, sys._getframe(2))
+        return thread.now
 
-    def _look(self, activity: Activity, frame: FrameType) -> None:
-        """Find out whether a program waits; let a little time pass if it does."""
-        loop = loop_around(frame)
+    def _advance_if_spinning(self, thread: SimThread, frame: FrameType) -> None:
+        """Advance virtual time slightly if the program is busy-waiting on the clock."""
+        loop = find_enclosing_loop(frame)
         if loop is None or loop != self._loop:
-            self._loop, self._since, self._waited = loop, self._reads, 0.0
-        elif self._reads - self._since >= (self.LOOK if loop.known_as in self._waiting else self.FREE[loop.iterates]):
-            self._waiting.add(loop.known_as)
-            step = min(self.STEP[0] + self._waited / 64, self.STEP[1])
+            self._loop, self._loop_start_reads, self._waited = loop, self._reads, 0.0
+        elif self._reads - self._loop_start_reads >= (
+            self.CHECK_INTERVAL if loop.location in self._busy_wait_loops else self.FREE_READS[loop.is_for_loop]
+        ):
+            self._busy_wait_loops.add(loop.location)
+            step = min(self.READ_COST_RANGE[0] + self._waited / 64, self.READ_COST_RANGE[1])
             self._waited += step
-            activity.now = self._moment = activity.now + step
-            self._next_look = self._reads + 1
+            thread.now = self._last_time = thread.now + step
+            self._next_check = self._reads + 1
             return
-        self._next_look = self._reads + self.LOOK
+        self._next_check = self._reads + self.CHECK_INTERVAL
 
 
-class Loop(NamedTuple):
-    """A loop that runs.
+class RunningLoop(NamedTuple):
+    """Identifies a Python loop that is currently executing.
 
     Attributes:
-        frame: identity of the call that it runs in.
-        known_as: the code that it stands in, and where.
-        iterates: whether it is a `for` loop.
+        frame_id: The id of the frame that runs it.
+        location: Its code object and bytecode offset.
+        is_for_loop: Whether it is a `for` loop.
     """
 
-    frame: int
-    known_as: tuple[Any, int]
-    iterates: bool
+    frame_id: int
+    location: tuple[Any, int]
+    is_for_loop: bool
 
 
-def loop_around(frame: FrameType | None) -> Loop | None:
-    """The innermost loop in which a call stands, or the calls above it."""
+def find_enclosing_loop(frame: FrameType | None) -> RunningLoop | None:
+    """Return the innermost loop that is executing in `frame` or its callers."""
     while frame is not None:
-        around = [loop for loop in _loops(frame.f_code) if loop[0] <= frame.f_lasti <= loop[1]]
-        if around:
-            first, _, iterates = max(around)
-            return Loop(id(frame), (frame.f_code, first), iterates)
+        enclosing = [loop for loop in _find_loops(frame.f_code) if loop[0] <= frame.f_lasti <= loop[1]]
+        if enclosing:
+            first, _, is_for_loop = max(enclosing)
+            return RunningLoop(id(frame), (frame.f_code, first), is_for_loop)
         frame = frame.f_back
     return None
 
 
 @functools.cache
-def _loops(code: Any) -> Sequence[tuple[int, int, bool]]:
-    """(first instruction, last one, whether it is a `for` loop) of each loop of a function."""
+def _find_loops(code: Any) -> Sequence[tuple[int, int, bool]]:
+    """Return (first offset, last offset, is a `for` loop) for each loop in a code object."""
     instructions = {instruction.offset: instruction for instruction in dis.get_instructions(code)}
     return [
         (instruction.argval, offset, instructions[instruction.argval].opname == "FOR_ITER")
@@ -165,49 +168,49 @@ def _loops(code: Any) -> Sequence[tuple[int, int, bool]]:
     ]
 
 
-def _waits_outside(caller: FrameType) -> bool:
-    """Whether code waits for a thread or a process, and counts the time."""
-    return str(caller.f_globals.get("__name__")).partition(".")[0] in _WAITING
+def _needs_real_time(caller: FrameType) -> bool:
+    """Return whether `caller` is standard library code that times a wait for a thread or process."""
+    return str(caller.f_globals.get("__name__")).partition(".")[0] in _REAL_TIME_PACKAGES
 
 
-def _virtual(read: Callable[[], Any], clock_of_rank: Clock, base: float, scale: int | None) -> Callable[[], Any]:
+def _wrap_clock(read: Callable[[], Any], rank_clock: ScriptClock, base: float, scale: int | None) -> Callable[[], Any]:
     def clock() -> Any:
-        if of_process() is None or _waits_outside(sys._getframe(1)):
+        if main_client() is None or _needs_real_time(sys._getframe(1)):
             return read()
-        now = clock_of_rank.now()
+        now = rank_clock.now()
         return base + now if scale is None else int(base) * scale + int(now * scale)
 
     clock.__name__ = read.__name__
     clock.__doc__ = read.__doc__
-    return never_compiled(clock)
+    return disable_compile(clock)
 
 
-def _sleep(sleep: Callable[[float], None], clock: Clock) -> Callable[[float], None]:
-    @never_compiled
+def _wrap_sleep(sleep: Callable[[float], None], clock: ScriptClock) -> Callable[[float], None]:
+    @disable_compile
     def virtual_sleep(seconds: float) -> None:
-        link = of_thread()
-        if link is None or clock.real or _waits_outside(sys._getframe(1)):
+        client = thread_client()
+        if client is None or clock.is_real_time or _needs_real_time(sys._getframe(1)):
             return sleep(seconds)
         if seconds < 0:
             raise ValueError("sleep length must be non-negative")
-        link.ask("sleep", seconds)
+        client.request("sleep", seconds)
 
     return virtual_sleep
 
 
-def _select(select: Callable[..., Any], clock: Clock) -> Callable[..., Any]:
-    """How `asyncio` waits for files and for its next timer: if no file is ready in time, that much time has passed."""
+def _wrap_select(select: Callable[..., Any], clock: ScriptClock) -> Callable[..., Any]:
+    """Wrap the selector of `asyncio`, so that a timeout advances virtual time."""
 
-    @never_compiled
+    @disable_compile
     def virtual_select(selector: Any, timeout: float | None = None) -> Any:
-        link = of_thread()
-        if link is None or clock.real or timeout is None or timeout <= 0:
+        client = thread_client()
+        if client is None or clock.is_real_time or timeout is None or timeout <= 0:
             return select(selector, timeout)
         ready = select(
-            selector, 0 if alone() and len(selector.get_map()) <= 1 else timeout
-        )  # one wakes the loop itself
+            selector, 0 if is_single_threaded() and len(selector.get_map()) <= 1 else timeout
+        )  # one descriptor is the event loop's own wake-up socket
         if not ready:
-            link.ask("sleep", timeout)
+            client.request("sleep", timeout)
         return ready
 
     return virtual_select

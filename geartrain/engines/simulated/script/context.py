@@ -1,4 +1,4 @@
-"""The context of a rank that is a process of its own: what `geartrain.init()` gives under `geartrain simulate`."""
+"""The context that `geartrain.init()` returns in a rank process under `geartrain simulate`."""
 
 from __future__ import annotations
 
@@ -13,131 +13,131 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.seeding import stream_seed
-from geartrain.common.torch_compat import enter_group
-from geartrain.engines.simulated.compute import Pacer
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import add_group_to_world
+from geartrain.engines.simulated.compute import SpeedSampler
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
+from geartrain.engines.simulated.script.client import connect_thread, get_client, main_client
 from geartrain.engines.simulated.script.group import BACKEND, RemoteGroup
-from geartrain.engines.simulated.script.link import here, of_process, open_lane
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.trace.log import RankLog, Span
-from geartrain.training.core.context import Context, Lane, Pending, Queue
-from geartrain.training.core.control_plane import ControlPlane, Entry, Ledger
+from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
+from geartrain.training.core.control_plane import ControlEntry, ControlLog, ControlPlane
 from geartrain.training.core.datagrams import Datagrams, Packets
 
-_numbers = count()
+_object_ids = count()
 _generations = count()
 
 
 @dataclass(frozen=True)
-class World:
-    """What a rank knows of the run from the start. `pacer` draws how fast it computes."""
+class RankSetup:
+    """The placement, rank, seed and compute speed sampler with which a rank process starts."""
 
     placement: Placement
     rank: int
     seed: int
-    pacer: Pacer
+    speed_sampler: SpeedSampler
 
 
-class _Far:
-    """A thing that the kernel's process has for this rank; see `geartrain.engines.simulated.script.objects`."""
+class _RemoteObject:
+    """Handle to an object that lives in the scheduler's process. See `remote_objects`."""
 
     def __init__(self, kind: str, *arguments: Any) -> None:
-        self._number = next(_numbers)
-        here().tell("make", self._number, kind, arguments)
+        self._object_id = next(_object_ids)
+        get_client().send("create_object", self._object_id, kind, arguments)
 
     def call(self, method: str, *arguments: Any) -> Any:
-        return here().ask("call", self._number, method, arguments)
+        return get_client().request("call", self._object_id, method, arguments)
 
-    def tell(self, method: str, *arguments: Any) -> None:
+    def send(self, method: str, *arguments: Any) -> None:
         self.call(method, *arguments)
 
 
-class _Known:
-    """What this process knows of itself as a rank."""
+class _ProcessState:
+    """Process-wide setup and cached context of this rank."""
 
-    world: World
+    setup: RankSetup
     context: RemoteContext | None = None
 
 
-def enter_world(world: World) -> None:
-    """This process is this rank."""
-    _Known.world, _Known.context = world, None
+def set_rank_setup(setup: RankSetup) -> None:
+    """Mark this process as the rank that `setup` describes."""
+    _ProcessState.setup, _ProcessState.context = setup, None
 
 
 def rank_context() -> Context | None:
-    """The context of this process, None where it is no simulated rank.
+    """Return this process's context, or None if it is not a simulated rank.
 
-    A new one when its default group is another than before.
+    A new context is created whenever the default process group has changed.
     """
-    if of_process() is None:
+    if main_client() is None:
         return None
     if not dist.is_initialized():
         dist.init_process_group("gloo")
-    if _Known.context is None or _Known.context.workers is not dist.group.WORLD:
-        _Known.context = RemoteContext(_Known.world, next(_generations))
-    return _Known.context
+    if _ProcessState.context is None or _ProcessState.context.workers is not dist.group.WORLD:
+        _ProcessState.context = RemoteContext(_ProcessState.setup, next(_generations))
+    return _ProcessState.context
 
 
 class RemoteContext(Context):
-    """See `Context`.
+    """`Context` of a simulated rank that runs in its own process.
 
     Args:
-        world: of this rank.
-        generation: a number that all ranks give alike, and no other context has.
+        setup: The rank's setup.
+        generation: Unique index of this context, equal on all ranks.
     """
 
     role = "worker"
     meta = False
 
-    def __init__(self, world: World, generation: int) -> None:
-        placement = world.placement
-        self.rank, self.seed = world.rank, world.seed
+    def __init__(self, setup: RankSetup, generation: int) -> None:
+        placement = setup.placement
+        self.rank, self.seed = setup.rank, setup.seed
         self.world_size = self.num_workers = placement.num_ranks
         self.nodes = placement.nodes
         self.device = torch.device("cpu")
         self._scope = f"script-{generation}-"
-        self._changes, self._log = _Far("changes"), _Far("log")
-        self.clock, self.trace = _Clock(), _Trace(self._log)
+        self._notifier, self._log = _RemoteObject("changes"), _RemoteObject("log")
+        self.clock, self.trace = _RemoteClock(), _RemoteTrace(self._log)
         self._generators: dict[str, torch.Generator] = {}
         self._shared: dict[str, torch.Tensor] = {}
-        self._pacer = world.pacer
-        self.control_plane = _ControlPlane(self, self._generators, self._log, world.pacer)
+        self._speed_sampler = setup.speed_sampler
+        self.control_plane = _RemoteControlPlane(self, self._generators, self._log, setup.speed_sampler)
         self._num_groups = self._num_datagrams = 0
         default = dist.group.WORLD
         assert default is not None, "it was made before"
         self.workers = default
-        self.everyone = self._enter("everyone", tuple(range(self.world_size)))
+        self.everyone = self._register_group("everyone", tuple(range(self.world_size)))
 
-    def _enter(self, name: str, ranks: tuple[int, ...]) -> RemoteGroup:
+    def _register_group(self, name: str, ranks: tuple[int, ...]) -> RemoteGroup:
         group = RemoteGroup(self._scope + name, ranks, ranks.index(self.rank))
-        enter_group(group, self._scope + name, BACKEND, ranks)
+        add_group_to_world(group, self._scope + name, BACKEND, ranks)
         return group
 
     def rng(self, purpose: str) -> torch.Generator:
         generator = self._generators.get(purpose)
         if generator is None:
             generator = self._generators[purpose] = torch.Generator()
-            generator.manual_seed(stream_seed(self.seed, self.rank, purpose))
+            generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
         return generator
 
     def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
         self._num_groups += 1
-        return self._enter(f"group-{self._num_groups}", tuple(ranks)) if self.rank in ranks else None
+        return self._register_group(f"group-{self._num_groups}", tuple(ranks)) if self.rank in ranks else None
 
-    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> Lane:
-        return _Lane(self._changes, fn, name, daemon)
+    def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
+        return _RemoteBackgroundTask(self._notifier, fn, name, daemon)
 
     def queue(self) -> Queue:
-        return _Queue()
+        return _RemoteQueue()
 
-    def wait_any(self, pending: Sequence[Pending], deadline: float | None = None) -> int | None:
+    def wait_any(self, pending: Sequence[Waitable], deadline: float | None = None) -> int | None:
         while True:
-            seen = self._changes.call("seen")
+            version = self._notifier.call("version")
             ready = next((position for position, item in enumerate(pending) if item.ready()), None)
             if ready is not None:
                 return ready
-            if not self._changes.call("wait", seen, deadline):
+            if not self._notifier.call("wait", version, deadline):
                 return next((position for position, item in enumerate(pending) if item.ready()), None)
 
     def recv_any(self, buffer: torch.Tensor, group: dist.ProcessGroup, tag: int = 0) -> int:
@@ -147,177 +147,179 @@ class RemoteContext(Context):
 
     def datagrams(self, size: int) -> Datagrams:
         self._num_datagrams += 1
-        return _Datagrams(f"{self._scope}datagrams-{self._num_datagrams}")
+        return _RemoteDatagrams(f"{self._scope}datagrams-{self._num_datagrams}")
 
     def shared(self, name: str, like: torch.Tensor) -> torch.Tensor:
         if name not in self._shared:
             self._shared[name] = like.detach().clone()
         return self._shared[name]
 
-    def machine_memory(self, like: torch.Tensor) -> torch.Tensor:
+    def node_shared_tensor(self, like: torch.Tensor) -> torch.Tensor:
         raise StrategyError("workers share memory in `compare --task` only, not in a script")
 
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
-        link = here()
+        client = get_client()
         if phase == "begin":
-            link.stood_still = _nothing  # its pace is drawn once a step from here on
-            self._pacer.draw()
-            self._log.tell("begin_step", step, values)
+            client.on_blocked = _noop  # from now on, the speed is sampled once per step
+            self._speed_sampler.resample()
+            self._log.send("begin_step", step, values)
         else:
-            link.activity.host = link.activity.now
-            self._log.tell("end_step", values)
+            client.sim_thread.host_time = client.sim_thread.now
+            self._log.send("end_step", values)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return
 
 
-class _Clock:
+class _RemoteClock:
     def now(self) -> float:
-        return here().activity.now
+        return get_client().sim_thread.now
 
     def sleep(self, seconds: float) -> None:
-        here().ask("sleep", seconds)
+        get_client().request("sleep", seconds)
 
 
-class _Trace:
-    def __init__(self, log: _Far) -> None:
+class _RemoteTrace:
+    def __init__(self, log: _RemoteObject) -> None:
         self._log = log
 
     @contextmanager
     def span(self, name: str) -> Iterator[None]:
-        activity = here().activity
-        begin = activity.now
+        thread = get_client().sim_thread
+        begin = thread.now
         try:
             yield
         finally:
-            self._log.tell("span", Span(begin, activity.now, name, activity.name))
+            self._log.send("span", Span(begin, thread.now, name, thread.name))
 
     def count(self, name: str, value: float) -> None:
-        self._log.tell("count", name, value)
+        self._log.send("count", name, value)
 
 
-class _Queue(Queue):
-    """Items stay in this process; the kernel knows how many there are, and when."""
+class _RemoteQueue(Queue):
+    """A queue whose items stay in this process, while the scheduler tracks their IDs and timing."""
 
     def __init__(self) -> None:
-        self._far = _Far("queue")
+        self._remote = _RemoteObject("queue")
         self._items: dict[int, Any] = {}
 
     def put(self, item: Any) -> None:
-        number = next(_numbers)
-        self._items[number] = item
-        self._far.tell("put", number)
+        item_id = next(_object_ids)
+        self._items[item_id] = item
+        self._remote.send("put", item_id)
 
     def get(self, deadline: float | None = None) -> Any:
-        return self._items.pop(self._far.call("get", deadline))
+        return self._items.pop(self._remote.call("get", deadline))
 
     def ready(self) -> bool:
-        return bool(self._far.call("ready"))
+        return bool(self._remote.call("ready"))
 
 
-class _Lane(Lane):
-    """A thread that takes turns with the rank's other lanes; its end is one entry in a queue."""
+class _RemoteBackgroundTask(BackgroundTask):
+    """A thread that is serialized with the rank's other threads and signals its end through a queue."""
 
-    def __init__(self, changes: _Far, fn: Callable[[], None], name: str, daemon: bool) -> None:
+    def __init__(self, notifier: _RemoteObject, fn: Callable[[], None], name: str, daemon: bool) -> None:
         self.name = name
         self._fn, self._daemon = fn, daemon
-        self._ended = _Far("queue")
-        self._over = False
-        link = here()
-        link.shared.take_turns = True
-        now, grad = link.activity.now, torch.is_grad_enabled()
+        self._ended = _RemoteObject("queue")
+        self._joined = False
+        client = get_client()
+        client.shared.serialize_threads = True
+        now, grad_enabled = client.sim_thread.now, torch.is_grad_enabled()
         opened = threading.Event()
 
         def run() -> None:
-            own = open_lane(name, daemon=daemon, takes_turns=True, now=now)
+            task_client = connect_thread(name, daemon=daemon, serialized=True, now=now)
             opened.set()
-            own.ask("begin")
+            task_client.request("begin")
             try:
-                with torch.set_grad_enabled(grad):
+                with torch.set_grad_enabled(grad_enabled):
                     fn()
-                self._ended.tell("put", 0)
-                changes.tell("notify")
-                own.ask("end")
+                self._ended.send("put", 0)
+                notifier.send("notify")
+                task_client.request("end")
             except BaseException as error:
-                own.fail(error)
+                task_client.fail(error)
             finally:
-                own.close()
+                task_client.close()
 
         threading.Thread(target=run, name=name, daemon=True).start()
         opened.wait()
 
     def join(self) -> None:
-        if not self._over:
+        if not self._joined:
             self._ended.call("get", None)
-            self._over = True
+            self._joined = True
 
     def ready(self) -> bool:
-        return self._over or bool(self._ended.call("ready"))
+        return self._joined or bool(self._ended.call("ready"))
 
 
-class _Datagrams(Datagrams):
-    room = SimulatedDatagrams.room
+class _RemoteDatagrams(Datagrams):
+    receive_buffer_bytes = SimulatedDatagrams.receive_buffer_bytes
     reliable = True
 
     def __init__(self, name: str) -> None:
-        self._far = _Far("packets", name)
+        self._remote = _RemoteObject("packets", name)
 
     def send(self, targets: Sequence[int], packets: Packets) -> None:
-        self._far.tell("send", tuple(targets), packets)
+        self._remote.send("send", tuple(targets), packets)
 
-    def receive(self, deadline: float | None = None, enough: int = 1) -> list[Packets]:
-        found: list[Packets] = self._far.call("receive", deadline, enough)
-        return found
+    def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
+        result: list[Packets] = self._remote.call("receive", deadline, preferred_count)
+        return result
 
     @contextmanager
     def operation(self, kind: str, size: int, ranks: Sequence[int]) -> Iterator[None]:
-        self._far.call("begin", kind, size, tuple(ranks))
+        self._remote.call("begin", kind, size, tuple(ranks))
         yield
-        self._far.call("end")
+        self._remote.call("end")
 
 
-class _Ledger(Ledger):
+class _RemoteControlLog(ControlLog):
     def __init__(self, name: str) -> None:
-        self._far = _Far("ledger", name)
+        self._remote = _RemoteObject("ledger", name)
 
-    def post(self, entry: Entry) -> None:
-        self._far.call("post", entry)
+    def post(self, entry: ControlEntry) -> None:
+        self._remote.call("post", entry)
 
-    def read(self) -> list[Entry]:
-        found: list[Entry] = self._far.call("read")
-        return found
+    def read(self) -> list[ControlEntry]:
+        result: list[ControlEntry] = self._remote.call("read")
+        return result
 
-    def wait(self) -> list[Entry]:
-        found: list[Entry] = self._far.call("wait")
-        return found
+    def wait(self) -> list[ControlEntry]:
+        result: list[ControlEntry] = self._remote.call("wait")
+        return result
 
 
-class _ControlPlane(ControlPlane):
-    virtual = True
+class _RemoteControlPlane(ControlPlane):
+    has_virtual_clock = True
 
-    def __init__(self, ctx: Context, generators: dict[str, torch.Generator], log: _Far, pacer: Pacer) -> None:
-        self._ctx, self._generators, self._log, self._pacer = ctx, generators, log, pacer
+    def __init__(
+        self, ctx: Context, generators: dict[str, torch.Generator], log: _RemoteObject, speed_sampler: SpeedSampler
+    ) -> None:
+        self._ctx, self._generators, self._log, self._speed_sampler = ctx, generators, log, speed_sampler
 
-    def ledger(self, name: str) -> Ledger:
-        return _Ledger(name)
+    def open_control_log(self, name: str) -> ControlLog:
+        return _RemoteControlLog(name)
 
     def random_state(self) -> dict[str, Any]:
         streams = {purpose: generator.get_state() for purpose, generator in self._generators.items()}
-        return {"streams": streams, "pace": self._pacer.state()}
+        return {"streams": streams, "pace": self._speed_sampler.state()}
 
     def load_random_state(self, state: Mapping[str, Any]) -> None:
         for purpose, stream in state["streams"].items():
             self._ctx.rng(purpose).set_state(stream)
-        self._pacer.load_state(state["pace"])
+        self._speed_sampler.load_state(state["pace"])
 
-    def go_on_at(self, moment: float) -> None:
-        here().ask("sleep", moment - here().activity.now)
+    def resume_clock_at(self, timestamp: float) -> None:
+        get_client().request("sleep", timestamp - get_client().sim_thread.now)
 
     def written(self) -> RankLog:
-        found: RankLog = self._log.call("written")
-        return found
+        result: RankLog = self._log.call("get_log")
+        return result
 
     def link_bytes(self) -> dict[str, float]:
-        found: dict[str, float] = self._log.call("link_bytes")
-        return found
+        result: dict[str, float] = self._log.call("link_bytes")
+        return result

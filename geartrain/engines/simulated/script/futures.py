@@ -1,7 +1,7 @@
-"""Futures of simulated operations: nobody completes them in the background, so whoever waits for one does.
+"""Futures of simulated operations, resolved by the waiting thread and not in the background.
 
-Python's side asks by `wait` or `then`. PyTorch's own code may wait for one inside a backward, where nothing of Python
-runs any more: for that case a thread looks whether the rank stands still for a future, and completes it.
+Python code triggers this through `wait` or `then`. PyTorch's C++ code may also wait for a future during backward, where
+no Python runs. For that case, a watcher thread detects the blocked rank and resolves the future.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from typing import Any
 
 from torch.futures import Future
 
-from geartrain.engines.simulated.script.link import Link, count_own_thread, here
-from geartrain.engines.simulated.script.threads import asleep
+from geartrain.engines.simulated.script.client import SchedulerClient, get_client, register_internal_thread
+from geartrain.engines.simulated.script.threads import read_sleep_marker
 
-LOOK = 0.02
-"""Real seconds between two looks at a rank that may stand still (chosen)."""
+CHECK_INTERVAL = 0.02
+"""Wall-clock seconds between checks for a rank that is blocked on a future (heuristic)."""
 
 real_sleep = time.sleep
 
 
-class ResultFuture(Future[Any]):
-    """A future that is resolved by whoever waits for it: no other thread of a simulated rank would do it."""
+class LazyFuture(Future[Any]):
+    """A future that is resolved by the thread that waits for it."""
 
     def __init__(self, resolve: Callable[[], None]) -> None:
         super().__init__()
-        self._resolve_it = resolve
+        self._resolve_fn = resolve
 
     def wait(self) -> Any:
         if not self.done():
-            self._resolve_it()
+            self._resolve_fn()
         return super().wait()
 
     def value(self) -> Any:
@@ -39,54 +39,56 @@ class ResultFuture(Future[Any]):
         return super().value()
 
     def then(self, callback: Callable[[Future[Any]], Any]) -> Any:
-        following = ResultFuture(self.wait)
+        chained = LazyFuture(self.wait)
 
         def call(done: Future[Any]) -> None:
             try:
-                following.set_result(callback(self))
+                chained.set_result(callback(self))
             except Exception as error:
-                following.set_exception(error)
+                chained.set_exception(error)
 
         super().then(call)
-        return following
+        return chained
 
 
-class _Waiting:
-    """What a rank's threads may stand still for."""
+class _FutureWatcher:
+    """Tracks the unresolved futures that a rank's threads may block on."""
 
     def __init__(self) -> None:
-        self.entries: list[tuple[Callable[[], None], Future[Any], Link, int]] = []
-        self.some = threading.Event()
+        self.entries: list[tuple[Callable[[], None], Future[Any], SchedulerClient, int]] = []
+        self.has_entries = threading.Event()
         self.thread: threading.Thread | None = None
 
     def watch(self) -> None:
-        """Complete the futures of a thread that has not run between two looks, and has not asked the kernel either."""
-        before: dict[int, str] = {}
+        """Resolve the futures of threads that slept between two checks without a pending request."""
+        previous_markers: dict[int, str] = {}
         while True:
-            real_sleep(LOOK)
+            real_sleep(CHECK_INTERVAL)
             entries = self.entries = [entry for entry in self.entries if not entry[1].done()]
             if not entries:
-                self.some.clear()
-                self.some.wait()
-            now = {thread: asleep(thread) for _, _, link, thread in entries if not link.asking}
-            stuck = {thread for thread, slept in now.items() if slept and before.get(thread) == slept}
-            before = now
-            for resolve, _, link, thread in entries:
+                self.has_entries.clear()
+                self.has_entries.wait()
+            markers = {
+                thread: read_sleep_marker(thread) for _, _, client, thread in entries if not client.awaiting_reply
+            }
+            stuck = {thread for thread, marker in markers.items() if marker and previous_markers.get(thread) == marker}
+            previous_markers = markers
+            for resolve, _, client, thread in entries:
                 if thread in stuck:
-                    own = here().activity
-                    own.now = max(own.now, link.activity.now)
+                    watcher_thread = get_client().sim_thread
+                    watcher_thread.now = max(watcher_thread.now, client.sim_thread.now)
                     resolve()
-                    link.activity.now = max(link.activity.now, own.now)
+                    client.sim_thread.now = max(client.sim_thread.now, watcher_thread.now)
 
 
-_waiting = _Waiting()
+_watcher = _FutureWatcher()
 
 
 def resolve_if_stuck(resolve: Callable[[], None], future: Future[Any]) -> None:
-    """Call `resolve` from another thread if the calling one should stand still in native code for the future."""
-    _waiting.entries.append((resolve, future, here(), threading.get_native_id()))
-    _waiting.some.set()
-    if _waiting.thread is None:
-        _waiting.thread = threading.Thread(target=_waiting.watch, name="futures", daemon=True)
-        count_own_thread()
-        _waiting.thread.start()
+    """Call `resolve` from the watcher thread if the caller blocks on `future` in native code."""
+    _watcher.entries.append((resolve, future, get_client(), threading.get_native_id()))
+    _watcher.has_entries.set()
+    if _watcher.thread is None:
+        _watcher.thread = threading.Thread(target=_watcher.watch, name="futures", daemon=True)
+        register_internal_thread()
+        _watcher.thread.start()

@@ -1,8 +1,8 @@
-"""The time of a rank with a GPU: its program launches and goes on, its streams compute, and groups meet on them.
+"""GPU timing for a rank process: the host launches asynchronously, and streams run the work.
 
-An operation on the GPU is priced when it runs and put on the current stream. A collective of NCCL is entered when the
-current stream gets there, and holds up that stream, not the program; gloo's holds up the program. Where nothing is
-computed although the program has launched it, the GPU stands still for others, which is what the log says.
+Each GPU operator is timed when it runs and queued on the current stream. An NCCL collective starts when the current
+stream reaches it, and blocks that stream but not the host. A gloo collective blocks the host. Time in which launched
+work cannot run is logged as waiting for other ranks.
 """
 
 from __future__ import annotations
@@ -15,121 +15,131 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.common.torch_compat import READ_NUMBER
-from geartrain.engines.simulated.compute import ChargeMode, Pacer, Prices
-from geartrain.engines.simulated.core.streams import Streams
-from geartrain.engines.simulated.fake_cuda import Devices, Report, as_host, install
-from geartrain.engines.simulated.script.link import Link, here
+from geartrain.common.torch_compat import TENSOR_ITEM_OP
+from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
+from geartrain.engines.simulated.core.streams import GpuTimeline
+from geartrain.engines.simulated.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
+from geartrain.engines.simulated.script.client import SchedulerClient, get_client
 from geartrain.perf.capture import accounting
-from geartrain.perf.capture.op_cost import FREE, OpCosts
-from geartrain.perf.compute.compute import Work
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.compute.compute import OpCost
 
 _COPY: Any = torch.ops.aten.copy_.default
-_PRODUCTS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
+_MATMULS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
 _CONVOLUTIONS = ("convolution", "convolution_backward")
 
 
-class Gpu:
-    """What a rank's operations on its GPU take.
+class SimulatedGpu:
+    """Charges the time of a rank's GPU operators to its streams.
 
     Args:
-        link: of the rank's main program.
-        devices: what the script sees.
-        costs, prices: of operations; without prices they take no time.
-        pacer: how fast the GPU is now.
-        mode: charges operations of the CPU's tensors, which stand for those of a device until the script turns to one.
+        client: Scheduler client of the rank's main thread.
+        devices: The GPUs visible to the script.
+        costs, op_times: Operator costs and times. Without `op_times`, operators take no time.
+        speed_sampler: Supplies the GPU's current slowdown.
+        mode: Times CPU operators as device operators until the script first uses a GPU.
     """
 
     def __init__(
         self,
-        link: Link,
-        devices: Devices,
-        costs: OpCosts,
-        prices: Prices | None,
-        pacer: Pacer,
-        mode: ChargeMode | None,
+        client: SchedulerClient,
+        devices: FakeGpuSpec,
+        costs: OpCostCache,
+        op_times: OpTimeCache | None,
+        speed_sampler: SpeedSampler,
+        mode: OpTimingMode | None,
     ) -> None:
-        self._link, self._costs, self._prices, self._pacer, self._mode = link, costs, prices, pacer, mode
-        self.devices, self.streams = devices, Streams(link.activity, self._stood_still)
-        self._tf32, self._in_tf32 = devices.capability >= (8, 0), dict[int, tuple[Work, Work]]()
-        self.report: Report
+        self._client, self._costs, self._op_times, self._speed_sampler, self._mode = (
+            client,
+            costs,
+            op_times,
+            speed_sampler,
+            mode,
+        )
+        self.devices, self.streams = devices, GpuTimeline(client.sim_thread, self._on_stall)
+        self._supports_tf32, self._tf32_costs = devices.capability >= (8, 0), dict[int, tuple[OpCost, OpCost]]()
+        self.report: FakeCudaReport
 
     def install(self) -> None:
-        """Let the calling process have it, before its program begins."""
-        self.report = install(self.devices, self.streams, self.seen, self._turned_to)
+        """Install the fake CUDA device in this process, before the script starts."""
+        self.report = install(self.devices, self.streams, self.on_op, self._on_first_use)
 
-    def _turned_to(self) -> None:
+    def _on_first_use(self) -> None:
         if self._mode is not None:
-            self._mode.resting = True
+            self._mode.suspended = True
 
-    def seen(self, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
-        """An operation has run: charge it to the current stream."""
-        if accounting.paused():
+    def on_op(self, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
+        """Charge an operator that has just run to the current stream."""
+        if accounting.is_charging_paused():
             return
-        work = self._costs(op, args, kwargs, result)
-        if work is not FREE:
-            self.charge(self._allowed(op, work) if self._tf32 and work.dtype == "fp32" else work)
-        if op is READ_NUMBER or torch.Tag.dynamic_output_shape in op.tags or (op is _COPY and _fetches(*args)):
-            self.streams.stand(self.streams.end())  # the program needs numbers
+        op_cost = self._costs(op, args, kwargs, result)
+        if op_cost is not ZERO_COST:
+            self.charge(self._apply_tf32(op, op_cost) if self._supports_tf32 and op_cost.dtype == "fp32" else op_cost)
+        if (
+            op is TENSOR_ITEM_OP
+            or torch.Tag.dynamic_output_shape in op.tags
+            or (op is _COPY and _is_blocking_d2h(*args))
+        ):
+            self.streams.block_until(self.streams.end_time())  # the host needs the result
 
-    def charge(self, work: Work) -> None:
-        """Put work on the current stream."""
-        prices, streams, slowness = self._prices, self.streams, self._pacer.slowness
-        self._link.activity.polls = 0
-        if prices is None:
+    def charge(self, op_cost: OpCost) -> None:
+        """Queue an operator's estimated time on the current stream."""
+        op_times, streams, slowdown = self._op_times, self.streams, self._speed_sampler.slowdown
+        self._client.sim_thread.polls = 0
+        if op_times is None:
             return
-        if not prices.queued:
-            streams.launch(0.0, prices.of(work) * slowness)
+        if not op_times.queued:
+            streams.launch(0.0, op_times.op_seconds(op_cost) * slowdown)
             return
-        for launch in prices.launches_of(work):
-            done = streams.launch(launch.host, launch.device * slowness)
-            if launch.blocks:
-                streams.stand(done)
+        for launch in op_times.kernel_launches(op_cost):
+            done = streams.launch(launch.host, launch.device * slowdown)
+            if launch.blocking:
+                streams.block_until(done)
 
-    def _stood_still(self, operation: int, begin: float, end: float) -> None:
-        """Nothing was computed, because of an operation of a group."""
-        self._link.tell("stood", operation, begin, end)
-        self._link.stood_still()
+    def _on_stall(self, work_id: int, begin: float, end: float) -> None:
+        """Report that the GPU stalled on a communication operation."""
+        self._client.send("record_stall", work_id, begin, end)
+        self._client.on_blocked()
 
-    def _allowed(self, op: Any, work: Work) -> Work:
-        """The same work in TF32 where the script's switches let the GPU take it, and it can."""
+    def _apply_tf32(self, op: Any, op_cost: OpCost) -> OpCost:
+        """Return `op_cost` with dtype TF32 if the `allow_tf32` flags apply to `op`."""
         name = op._schema.name.removeprefix("aten::")
-        products = name in _PRODUCTS and torch.backends.cuda.matmul.allow_tf32
-        if not products and not (name in _CONVOLUTIONS and torch.backends.cudnn.allow_tf32):
-            return work
-        known = self._in_tf32.get(id(work))
-        if known is None or known[0] is not work:
-            known = self._in_tf32[id(work)] = (work, replace(work, dtype="tf32"))
-        return known[1]
+        tf32_matmul = name in _MATMULS and torch.backends.cuda.matmul.allow_tf32
+        if not tf32_matmul and not (name in _CONVOLUTIONS and torch.backends.cudnn.allow_tf32):
+            return op_cost
+        cached = self._tf32_costs.get(id(op_cost))
+        if cached is None or cached[0] is not op_cost:
+            cached = self._tf32_costs[id(op_cost)] = (op_cost, replace(op_cost, dtype="tf32"))
+        return cached[1]
 
     # --- groups -------------------------------------------------------------------------------------------------------
 
     @contextmanager
     def on_stream(self) -> Iterator[None]:
-        """What is told to the kernel inside happens when the current stream gets there; the program is not held up."""
-        activity = here().activity
-        now, activity.now = activity.now, self.streams.end()
+        """Timestamp requests with the end time of the current stream, without blocking the host."""
+        thread = get_client().sim_thread
+        now, thread.now = thread.now, self.streams.end_time()
         try:
             yield
         finally:
-            activity.now = now
+            thread.now = now
 
-    def on_host(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """The same memory as tensors of the CPU."""
-        return [as_host(tensor) for tensor in tensors]
+    def cpu_views(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Return CPU tensors that share memory with `tensors`."""
+        return [as_cpu_view(tensor) for tensor in tensors]
 
-    def hold(self, until: float, number: int, holds_program: bool) -> None:
-        """The current stream, or the program too, goes on when an operation is done."""
-        self.streams.wait(until, cause=number)
-        if holds_program:
-            self.streams.stand(until)
+    def wait_for_work(self, until: float, work_id: int, blocks_host: bool) -> None:
+        """Block the current stream, and optionally the host, until an operation completes."""
+        self.streams.wait(until, cause=work_id)
+        if blocks_host:
+            self.streams.block_until(until)
 
     def finish(self) -> str:
-        """The program has ended; the run goes on until the GPU is done. What to tell of it, if the program used it."""
+        """Wait for the GPU at program exit. Return the fake CUDA notice, or "" if no GPU was used."""
         self.streams.synchronize()
         return str(self.report) if self.report.used else ""
 
 
-def _fetches(target: Tensor, source: Tensor, non_blocking: bool = False) -> bool:
-    """Whether a copy brings numbers to the host, which waits for them."""
+def _is_blocking_d2h(target: Tensor, source: Tensor, non_blocking: bool = False) -> bool:
+    """Return whether a copy is a blocking device-to-host transfer."""
     return not non_blocking and target.get_device() < 0 <= source.get_device()

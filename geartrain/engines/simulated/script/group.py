@@ -1,4 +1,4 @@
-"""The process group of a rank that is a process of its own: it puts tensors into shared memory and tells the kernel."""
+"""The process group of a rank process, which sends tensors to the scheduler via shared memory."""
 
 from __future__ import annotations
 
@@ -15,85 +15,85 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.torch_compat import (
-    Call,
-    Forward,
+    CollectiveBuffers,
+    CollectiveCall,
+    ForwardCall,
     GroupRequest,
-    Item,
-    PythonGroup,
+    PythonProcessGroup,
     at_end_of_backward,
     in_backward,
     reduce_op_name,
     register_backend,
     without_dispatch,
 )
-from geartrain.common.usercode.stack_frames import called_from, whole_numbers
+from geartrain.common.usercode.stack_frames import called_from, user_int_locals
 from geartrain.engines.simulated import numerics
-from geartrain.engines.simulated.script.backends import check_call, check_devices, check_tensor, device_types
-from geartrain.engines.simulated.script.futures import ResultFuture, resolve_if_stuck
-from geartrain.engines.simulated.script.gpu import Gpu
-from geartrain.engines.simulated.script.link import Outcome, here, places_here
-from geartrain.engines.simulated.script.memory import Packed
+from geartrain.engines.simulated.script.backend_checks import check_call, check_devices, check_tensor, device_types
+from geartrain.engines.simulated.script.client import WorkResult, current_user_stack, get_client
+from geartrain.engines.simulated.script.futures import LazyFuture, resolve_if_stuck
+from geartrain.engines.simulated.script.gpu import SimulatedGpu
+from geartrain.engines.simulated.script.shared_memory import SharedTensorRef
 
 BACKEND = "geartrain-forked"
-PATIENT = timedelta(minutes=10)
-"""Timeouts from here on are defaults (NCCL's): a run that stands still for good is explained instead."""
+DEFAULT_TIMEOUT_THRESHOLD = timedelta(minutes=10)
+"""Timeouts at least this long (NCCL's default) are ignored in favor of a deadlock report."""
 
-_numbers = count()
+_handle_ids = count()
 
 
 class RemoteWork(dist.Work):
-    """An operation under way.
+    """Handle to an in-flight operation that runs in the scheduler's process.
 
     Args:
-        gets: tensors that its result is written into: for each item of the call, in order.
-        result: what `result()` gives.
-        timeout: virtual time after which waiting for it fails; None waits for ever.
-        gpu: where the tensors are on one; then waiting holds up its current stream.
-        holds_program: whether waiting holds up the program, too.
+        outputs: Output tensors for each item of the call, in order.
+        result: The value of `result()`.
+        timeout: Virtual time after which waiting fails. None waits indefinitely.
+        gpu: The GPU that holds the tensors, if any. Waiting blocks its current stream.
+        blocks_host: Whether waiting also blocks the host.
     """
 
     def __init__(
         self,
-        gets: Sequence[Sequence[Tensor]],
+        outputs: Sequence[Sequence[Tensor]],
         result: list[Tensor],
         timeout: timedelta | None = None,
-        gpu: Gpu | None = None,
-        holds_program: bool = True,
+        gpu: SimulatedGpu | None = None,
+        blocks_host: bool = True,
     ) -> None:
         super().__init__()
-        self._gets, self._result, self._timeout = gets, result, timeout
-        self._gpu, self._holds_program, self._ended = gpu, holds_program, 0.0
-        self.number = next(_numbers)
+        self._outputs, self._result, self._timeout = outputs, result, timeout
+        self._gpu, self._blocks_host, self._end_time = gpu, blocks_host, 0.0
+        self.number = next(_handle_ids)
         self._done = False
-        self._asking = threading.Lock()  # a future may be completed by another thread than the one that waits
+        self._request_lock = threading.Lock()  # a future may be completed by another thread than the one that waits
         self._source = -1
         self._future: Any = None
 
     def wait(self, timeout: Any = None) -> bool:
-        """Stand still, on the virtual clock, until the operation is done. Raises RuntimeError after the timeout."""
-        with self._asking:
+        """Block in virtual time until the operation completes. Raises `RuntimeError` on timeout."""
+        with self._request_lock:
             if not self._done:
                 limit = timeout or self._timeout
                 try:
-                    self._finish(self._ask(limit.total_seconds() if limit else None))
+                    self._finish(self._request_result(limit.total_seconds() if limit else None))
                 except TimeoutError as error:
-                    raise RuntimeError(str(error)) from None  # as gloo says it
+                    raise RuntimeError(str(error)) from None  # matches gloo
             if self._gpu is not None:
-                self._gpu.hold(self._ended, self.number, self._holds_program)
+                self._gpu.wait_for_work(self._end_time, self.number, self._blocks_host)
         return True
 
-    def _ask(self, limit: float | None) -> Outcome:
-        """Stand still until it is done."""
+    def _request_result(self, limit: float | None) -> WorkResult:
+        """Block until the scheduler returns the operation's result."""
         with nullcontext() if self._gpu is None else self._gpu.on_stream():
-            outcome: Outcome = here().ask("wait", self.number, limit, self._gpu is None)
+            outcome: WorkResult = get_client().request("wait", self.number, limit, self._gpu is None)
             return outcome
 
     def is_completed(self) -> bool:
-        with self._asking:
+        with self._request_lock:
             if not self._done:
-                found = here().ask("poll", self.number)
-                if found is not None:
-                    self._finish(found)
+                outcome = get_client().request("poll", self.number)
+                if outcome is not None:
+                    self._finish(outcome)
         return self._done
 
     def is_success(self) -> bool:
@@ -119,7 +119,7 @@ class RemoteWork(dist.Work):
     def get_future(self) -> Any:
         """A future of the result. Inside backward it stays unresolved until the end of backward (DDP waits there)."""
         if self._future is None:
-            self._future = ResultFuture(self._resolve)
+            self._future = LazyFuture(self._resolve)
             if in_backward():
                 at_end_of_backward(self._resolve)
                 resolve_if_stuck(self._resolve, self._future)
@@ -132,73 +132,86 @@ class RemoteWork(dist.Work):
         if not self._future.done():
             self._future.set_result(self._result)
 
-    def _finish(self, outcome: Outcome) -> None:
+    def _finish(self, outcome: WorkResult) -> None:
         self._done = True
-        self._source, self._ended = outcome.source, outcome.ended
+        self._source, self._end_time = outcome.source, outcome.end_time
         if not outcome.results:
             return
-        shared = here().shared
+        shared = get_client().shared
         with torch.no_grad(), without_dispatch():
             for position, packed in outcome.results.items():
-                for got, source in zip(self._gets[position], packed, strict=True):
-                    numerics.copy(got, shared.memory.view(source))
+                for output, source in zip(self._outputs[position], packed, strict=True):
+                    numerics.copy_data(output, shared.memory.view(source))
         shared.copied.append(self.number)
 
 
-class RemoteGroup(PythonGroup):
-    """One rank's handle on a group.
+class RemoteGroup(PythonProcessGroup):
+    """A rank process's handle to a simulated process group.
 
     Args:
-        name, ranks: of the group; the ranks that give the same ones share it.
-        group_rank: this rank's place in it.
-        timeout: of its operations; long ones, as defaults are, never end.
+        name, ranks: Identify the group. Ranks that pass the same values share it.
+        group_rank: This rank's index in the group.
+        timeout: Timeout of its operations. Long timeouts, such as the defaults, never expire.
     """
 
     def __init__(self, name: str, ranks: tuple[int, ...], group_rank: int, timeout: timedelta | None = None) -> None:
         super().__init__(group_rank, len(ranks))
-        self._ranks, self._number = ranks, next(_numbers)
-        self._timeout = timeout if timeout is not None and timeout < PATIENT else None
+        self._ranks, self._group_id = ranks, next(_handle_ids)
+        self._timeout = timeout if timeout is not None and timeout < DEFAULT_TIMEOUT_THRESHOLD else None
         self._backend = "gloo"
-        here().tell("enter_group", self._number, name, ranks, group_rank)
+        get_client().send("enter_group", self._group_id, name, ranks, group_rank)
 
     def asked_for(self, backend: str) -> None:
-        """Follow the rules of the backend that the script asks for; gloo's ranks meet when the group is made."""
+        """Adopt the semantics of the requested backend. With gloo, creating a group blocks for all ranks."""
         self._backend = backend
         if "gloo" in backend:
-            here().ask("join_group", self._number)
+            get_client().request("join_group", self._group_id)
 
     @property
     def _device_types(self) -> list[torch.device]:
         return device_types(self._backend)
 
     def set_timeout(self, timeout: timedelta) -> None:
-        self._timeout = timeout if timeout < PATIENT else None
+        self._timeout = timeout if timeout < DEFAULT_TIMEOUT_THRESHOLD else None
 
-    def launch(self, call: Call, forward: Forward) -> dist.Work:
+    def launch(self, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
         check_call(call, self._backend)
-        link = here()
+        client = get_client()
         if call.op is not None:
             call.op = reduce_op_name(call.op)
-        result = [tensor for item in call.items for tensor in item.gets]
-        gpu = self._gpu([*result, *(tensor for item in call.items for tensor in item.gives)])
+        result = [tensor for item in call.items for tensor in item.outputs]
+        gpu = self._find_gpu([*result, *(tensor for item in call.items for tensor in item.inputs)])
         if gpu is not None:
-            call.items = [Item(gpu.on_host(item.gives), gpu.on_host(item.gets)) for item in call.items]
-        gets = [item.gets for item in call.items]
-        holds = call.kind == "barrier" or "nccl" not in self._backend
-        work = RemoteWork(gets, result, self._timeout, gpu, holds)
+            call.items = [
+                CollectiveBuffers(gpu.cpu_views(item.inputs), gpu.cpu_views(item.outputs)) for item in call.items
+            ]
+        outputs = [item.outputs for item in call.items]
+        blocks_host = call.kind == "barrier" or "nccl" not in self._backend
+        work = RemoteWork(outputs, result, self._timeout, gpu, blocks_host)
         with torch.no_grad(), without_dispatch():
-            pack = _shape if call.kind == "broadcast" and call.root != self.group_rank else link.shared.region.pack
-            items = [([pack(t) for t in item.gives], [_shape(t) for t in item.gets]) for item in call.items]
-        what = self._number, work.number, call.kind, items, call.op, call.root
+            pack = (
+                _shape_only_ref
+                if call.kind == "broadcast" and call.root != self.group_rank
+                else client.shared.region.pack
+            )
+            items = [
+                ([pack(t) for t in item.inputs], [_shape_only_ref(t) for t in item.outputs]) for item in call.items
+            ]
+        launch_args = self._group_id, work.number, call.kind, items, call.op, call.root
         frame = sys._getframe(1)
         joined = called_from(frame, "distributed", "algorithms", "join.py")
         with nullcontext() if gpu is None else gpu.on_stream():
-            link.tell("launch", *what, (link.shared.steps, whole_numbers(frame), joined), place=places_here())
+            client.send(
+                "launch",
+                *launch_args,
+                (client.shared.steps, user_int_locals(frame), joined),
+                stack=current_user_stack(),
+            )
         return work
 
-    def _gpu(self, tensors: Sequence[Tensor]) -> Gpu | None:
-        """The GPU that tensors are on; a barrier of NCCL is on the GPU, too."""
-        gpu = here().shared.gpu
+    def _find_gpu(self, tensors: Sequence[Tensor]) -> SimulatedGpu | None:
+        """Return the GPU that holds `tensors`, or None. An NCCL barrier also runs on the GPU."""
+        gpu = get_client().shared.gpu
         if gpu is not None and gpu.report.used:
             check_devices(tensors, self._backend)
         if gpu is None or not (any(tensor.is_cuda for tensor in tensors) or (not tensors and self._backend == "nccl")):
@@ -208,10 +221,10 @@ class RemoteGroup(PythonGroup):
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         work: Any = self.barrier()
         limit = timeout or self._timeout
-        if limit and (absent := here().ask("absent", work.number, limit.total_seconds())):
-            shown = ", ".join(map(str, absent if wait_all_ranks else absent[:1]))
+        if limit and (absent := get_client().request("missing_ranks", work.number, limit.total_seconds())):
+            rank_list = ", ".join(map(str, absent if wait_all_ranks else absent[:1]))
             raise RuntimeError(
-                f"[Rank {self._ranks[self.group_rank]}]: {'Ranks' if ',' in shown else 'Rank'} {shown} failed to pass "
+                f"[Rank {self._ranks[self.group_rank]}]: {'Ranks' if ',' in rank_list else 'Rank'} {rank_list} failed to pass "
                 f"monitoredBarrier in {int(limit.total_seconds() * 1000)} ms"
             )
         work.wait()
@@ -222,21 +235,21 @@ class RemoteGroup(PythonGroup):
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
         return self._post(tensor, False, source, tag)
 
-    def _post(self, tensor: Tensor, sends: bool, peer: int | None, tag: int) -> RemoteWork:
-        check_tensor("send" if sends else "recv", tensor)
-        gpu, link = self._gpu([tensor]), here()
-        (data,) = (tensor,) if gpu is None else gpu.on_host([tensor])
-        work = RemoteWork([] if sends else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend)
+    def _post(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int) -> RemoteWork:
+        check_tensor("send" if is_send else "recv", tensor)
+        gpu, client = self._find_gpu([tensor]), get_client()
+        (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])
+        work = RemoteWork([] if is_send else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend)
         with torch.no_grad(), without_dispatch():
-            packed = link.shared.region.pack(data) if sends else _shape(data)
+            packed = client.shared.region.pack(data) if is_send else _shape_only_ref(data)
         tag = 0 if "gloo" not in self._backend else tag  # NCCL has no tags: messages of a pair match in order
         with nullcontext() if gpu is None else gpu.on_stream():
-            link.tell("post", self._number, work.number, packed, sends, peer, tag, place=places_here())
+            client.send("post", self._group_id, work.number, packed, is_send, peer, tag, stack=current_user_stack())
         return work
 
 
-def _shape(tensor: Tensor) -> Packed:
-    return Packed(None, tuple(tensor.shape), tensor.dtype)
+def _shape_only_ref(tensor: Tensor) -> SharedTensorRef:
+    return SharedTensorRef(None, tuple(tensor.shape), tensor.dtype)
 
 
 def _create(request: GroupRequest) -> RemoteGroup:

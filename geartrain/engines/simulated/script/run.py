@@ -1,4 +1,4 @@
-"""`simulate_script`: any script written for `torchrun`, unchanged, under the virtual clock."""
+"""Runs an unmodified `torchrun` script under the virtual clock."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 import torch
 
 from geartrain.common.usercode.main_module import MainModule
-from geartrain.engines.simulated.explain import Explainer
+from geartrain.engines.simulated.diagnostics import FailureExplainer
 from geartrain.engines.simulated.fabric import Fabric
-from geartrain.engines.simulated.script.ahead import import_ahead
-from geartrain.engines.simulated.script.program import Program
-from geartrain.engines.simulated.script.start import run_forked
+from geartrain.engines.simulated.script.preload import preload_torch_modules
+from geartrain.engines.simulated.script.processes import run_forked
+from geartrain.engines.simulated.script.rank_main import SimulatedScript
 from geartrain.perf.cluster.load import LOCAL
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
@@ -33,40 +33,43 @@ def simulate_script(
     module: bool = False,
     fake_cuda: bool | None = None,
 ) -> RunRecord:
-    """Run a script on `ranks` simulated devices of a cluster, each rank in a process of its own.
+    """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
     Args:
-        script: a Python file that reads RANK, WORLD_SIZE and so on from its environment, as under torchrun.
-        args: what it finds in `sys.argv` behind its own name.
-        cluster: the machines and links.
-        ranks: one per device, node by node.
-        compute: prices operations; None makes compute free.
-        real_clock: `time.time`, `sleep` and the like stay real.
-        seed: of the random states with which ranks start (each with another), of jitter and stragglers. None: another
-            one in each run, as new processes have.
-        algorithms: collective kind -> algorithm, instead of the choice by size.
-        module: `script` is the name of a module, as after `python -m`.
-        fake_cuda: let the script have the cluster's GPUs, computed on the CPU. None: where there is no GPU here.
+        script: A Python file that reads RANK, WORLD_SIZE and so on from its environment, as under torchrun.
+        args: Command-line arguments of the script.
+        cluster: The nodes and links to simulate.
+        ranks: Number of ranks, placed one per device, node by node.
+        compute: Estimates operator times. With None, computation takes no time.
+        real_clock: Whether `time.time`, `sleep` and similar functions use real time.
+        seed: Seed for the ranks' (distinct) initial RNG states, jitter and stragglers. None picks a new seed for every
+            run.
+        algorithms: Algorithm for each collective type, overriding the size-based choice.
+        module: Whether `script` is a module name, as with `python -m`.
+        fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. None enables this if the host
+            has no GPU.
 
-    Raises ScriptError, DeadlockError, CollectiveMismatch, RankFailed; the last three carry the record so far.
+    Raises:
+        ScriptError: If the script cannot be simulated.
+        DeadlockError, CollectiveMismatch, RankFailed: If the run fails. These carry the partial record.
     """
     main = MainModule(script, tuple(args), module)
     main.check()
-    import_ahead(main)
-    explain = Explainer()
+    preload_torch_modules(main)
+    explain = FailureExplainer()
     fabric = explain.fabric = Fabric(Placement(cluster, ranks), dict(algorithms or {}), explain)
-    environments = {rank: _environment(fabric.placement, rank) for rank in range(ranks)}
-    gpus = not torch.cuda.is_available() if fake_cuda is None else fake_cuda
-    drawn = int.from_bytes(os.urandom(4), "little") if seed is None else seed
-    return run_forked(Program(main, environments, drawn, real_clock, gpus), fabric, compute)
+    environments = {rank: _torchrun_environment(fabric.placement, rank) for rank in range(ranks)}
+    use_fake_cuda = not torch.cuda.is_available() if fake_cuda is None else fake_cuda
+    run_seed = int.from_bytes(os.urandom(4), "little") if seed is None else seed
+    return run_forked(SimulatedScript(main, environments, run_seed, real_clock, use_fake_cuda), fabric, compute)
 
 
-def _environment(placement: Placement, rank: int) -> dict[str, str]:
-    """What torchrun would put into the environment of this rank."""
-    one_machine = placement.cluster.name == LOCAL  # which has a node for each rank only to compute on
-    at = [0 if one_machine else placement.node(other) for other in range(placement.num_ranks)]
-    node, nodes = at[rank], sorted(set(at))
-    peers = [other for other, its in enumerate(at) if its == node]
+def _torchrun_environment(placement: Placement, rank: int) -> dict[str, str]:
+    """Return the environment variables that torchrun would set for `rank`."""
+    one_machine = placement.cluster.name == LOCAL  # its one node per rank only models compute
+    node_by_rank = [0 if one_machine else placement.node(other) for other in range(placement.num_ranks)]
+    node, nodes = node_by_rank[rank], sorted(set(node_by_rank))
+    peers = [other for other, other_node in enumerate(node_by_rank) if other_node == node]
     values = {
         "RANK": rank,
         "WORLD_SIZE": placement.num_ranks,

@@ -1,4 +1,4 @@
-"""The store of a rank that is a process of its own: every call is answered by the run's store, at the caller's time."""
+"""Key-value stores of a rank process, which forward each call to the simulated store."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from datetime import timedelta
 from typing import Any
 
 from geartrain.common.torch_compat import Store
-from geartrain.engines.simulated.script.link import here
+from geartrain.engines.simulated.script.client import get_client
 
-TIMEOUT = timedelta(minutes=5)
-"""Of stores for which nobody says another one; PyTorch's."""
+DEFAULT_TIMEOUT = timedelta(minutes=5)
+"""Default store timeout, the same as PyTorch's."""
 
 
 class RemoteStore(Store):
-    """See `geartrain.engines.simulated.store.SimulatedStore`.
+    """Client for the run's `SimulatedStore`. Calls take effect at the caller's virtual time.
 
     Args:
-        name: stands before its keys in the run's store; stores of one name share them.
-        timeout: virtual time after which waiting for a key fails.
+        name: Key prefix. Stores with the same name share their keys.
+        timeout: Virtual time after which waiting for a key fails.
     """
 
-    def __init__(self, name: str = "", timeout: timedelta = TIMEOUT) -> None:
+    def __init__(self, name: str = "", timeout: timedelta = DEFAULT_TIMEOUT) -> None:
         super().__init__()
         self._name, self._timeout = name, timeout
 
     def _call(self, method: str, *arguments: Any) -> Any:
-        return here().ask("store", method, arguments)
+        return get_client().request("store", method, arguments)
 
     def set(self, key: str, value: Any) -> None:
         self._call("set", self._name + key, value)
@@ -64,7 +64,7 @@ class RemoteStore(Store):
 
 
 class TCPStore(RemoteStore):
-    """A script's own `torch.distributed.TCPStore`, without sockets: ranks that name one port share it."""
+    """Socket-free replacement for `torch.distributed.TCPStore`. Ranks with the same port share it."""
 
     def __init__(
         self,
@@ -72,11 +72,11 @@ class TCPStore(RemoteStore):
         port: int = 0,
         world_size: int | None = None,
         is_master: bool = False,
-        timeout: timedelta = TIMEOUT,
+        timeout: timedelta = DEFAULT_TIMEOUT,
         wait_for_workers: bool = True,
         **sockets: Any,
     ) -> None:
-        self.host, self.port = host_name, port or here().activity.rank + 30_000
+        self.host, self.port = host_name, port or get_client().sim_thread.rank + 30_000
         super().__init__(f"tcp:{self.port}/", timeout)
         if world_size and wait_for_workers:
             if self.add("workers", 1) == world_size:
@@ -85,7 +85,7 @@ class TCPStore(RemoteStore):
 
 
 class FileStore(RemoteStore):
-    """A script's own `torch.distributed.FileStore`, without the file: ranks that name one path share it."""
+    """File-free replacement for `torch.distributed.FileStore`. Ranks with the same path share it."""
 
     def __init__(self, file_name: str, world_size: int = -1) -> None:
         self.path = file_name

@@ -1,16 +1,16 @@
-"""Whether a thread waits for something: it sleeps, and has not run since somebody looked last."""
+"""Detects blocked OS threads from the scheduler statistics in /proc."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 
-def asleep(thread: int, process: int | str = "self") -> str:
-    """A mark that stays the same while a thread (the system's number) sleeps; empty for one that runs or wants to.
+def read_sleep_marker(native_id: int, pid: int | str = "self") -> str:
+    """Return a marker that stays constant while a thread sleeps, or "" if the thread is runnable.
 
-    Sleeping at one moment says little: a thread that computes does so for as long as another holds Python's lock.
+    One sample is not conclusive, since a busy thread also sleeps while another holds the GIL.
     """
-    folder = Path(f"/proc/{process}/task/{thread}")
+    folder = Path(f"/proc/{pid}/task/{native_id}")
     try:
         state = (folder / "stat").read_text().rpartition(")")[2].split()[0]
         return (folder / "schedstat").read_text() if state == "S" else ""

@@ -1,25 +1,25 @@
-"""DeAR: each all-reduce in two halves, the first behind backward, the second behind the next forward.
+"""DeAR: splits each all-reduce so that it overlaps with both backward and the next forward.
 
-Modules in forward order lie in groups 1..G: neighbours, up to a threshold. P workers:
+Consecutive modules are fused into groups 1..G, in forward order, up to a size threshold. With P workers:
 
-    backward     when the gradients of group g are there, and those of g+1..G are under way
+    backward     when the gradients of group g are ready, and those of g+1..G are in flight
                      RS(g):  shard_j <- sum_i weight_i * g_i         on worker j, its P-th part of the group
     step         wait for all RS;  start AG(1)
     forward      before the first module of group g runs
                      wait for AG(g):  all workers get all shards;  start AG(g+1)
                      w_g <- step of the optimizer with the sum       for the parameters of the group
 
-so gradients are gathered, not parameters, and the optimizer's work and state are the same on every worker. When each
-of these starts and ends: `geartrain.strategies.data_parallel.dear.cost`.
+RS is a reduce-scatter and AG an all-gather. Gradients are gathered rather than parameters, so every worker has the same
+optimizer work and state. See `geartrain.strategies.data_parallel.dear.cost` for the timing.
 
     t_DeAR = max(t_ff, t_ag) + max(t_bp, t_rs)      divisible transfers, t_rs = t_ag = t_ar / 2 (derived)
     t_WFBP = t_ff + max(t_bp, t_ar)                 at t_bp = 2 t_ff the gain is at most 1.25, at t_ar = 4 t_ff
 
-Differs from the paper: modules may run in any order, in another one than that of registration with less overlap; a
-group is updated as a whole, before its first module; the update that is pending is applied before an evaluation, a
-checkpoint and the end (there the last one is lost); sums carry the workers' weights instead of being divided by P;
-native halves are padded by less than P elements a group, a ring's not at all; the authors' bounds for the threshold
-are 1 to 100 MB in one place and 1 to 256 MB in another: the former are used.
+Differs from the paper: modules may run in any order, with less overlap if it is not the registration order. A group is
+updated all at once, before its first module. The pending update is applied before an evaluation, a checkpoint and the
+end of training (the original loses the last one). Gradients are weighted per worker instead of divided by P. Native
+collectives pad each group by fewer than P elements; the ring needs no padding. The authors give both 1 to 100 MB and 1
+to 256 MB as bounds of the threshold; the former are used.
 """
 
 from __future__ import annotations
@@ -34,50 +34,59 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Work, Workload, summed
-from geartrain.perf.compute.compute import update_work
+from geartrain.distributed.cost_terms import (
+    ROOFLINE,
+    ComputeModel,
+    Cost,
+    OpCost,
+    Placement,
+    Traffic,
+    Workload,
+    sum_traffic,
+)
+from geartrain.perf.compute.compute import update_op_cost
 from geartrain.strategies import papers
-from geartrain.strategies.data_parallel.dear.cost import Groups, layers_of, module_groups, timeline
-from geartrain.strategies.data_parallel.dear.halves import Exchange, Pipeline, Way, faster
-from geartrain.strategies.data_parallel.dear.tuner import Tuner
+from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time, layers_by_group, module_groups
+from geartrain.strategies.data_parallel.dear.reducer import DeARExchange, DeARReducer, Implementation, pick_faster
+from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     Context,
     Count,
     Equivalence,
-    Loop,
-    Needs,
+    NoOpHooks,
+    Requirements,
     Size,
+    StepHooks,
     Strategy,
     StrategyError,
+    TrainingLoop,
 )
 
-_THRESHOLD = 25 * 2**20
-_BOUNDS = (10**6, 10**8)
-"""Bytes between which the threshold is tuned."""
+_DEFAULT_THRESHOLD = 25 * 2**20
+_TUNING_BOUNDS = (10**6, 10**8)
+"""Lower and upper bound for tuning the threshold, in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeAR(Strategy):
-    """Reduce-scatter behind backward, all-gather of gradients behind the next forward, update just before use.
+    """Overlaps a reduce-scatter with backward, and the all-gather and update with the next forward.
 
         start RS(g) = max(r_g, end RS(g+1));   begin of g = max(end of g-1, end AG(g));   start AG(g+1) = begin of g
 
     Args:
-        threshold: largest size of a group of neighbouring modules; none: one group. 25 MB in the paper's code, 25 MiB
+        bucket_size: largest size of a group of consecutive modules; none: one group. 25 MB in the paper's code, 25 MiB
             here, as in `synchronous`.
-        neighbours: number of modules per group, instead of the threshold; 1: no fusion. 4 in the paper's code.
+        modules_per_bucket: number of modules per group, instead of `bucket_size`; 1: no fusion. 4 in the paper's code.
         exchange: "native": the backend's collectives; "ring": geartrain's own, in sends and receives; "measured": the
             faster of the two for each size, measured before the first step (the reduce-scatter of gloo is slow).
-        tune: optimise the threshold during training, between 1 and 100 MB, starting at `threshold`: 10 trials of 5
+        tune: optimise the bucket size during training, between 1 and 100 MB, starting at `bucket_size`: 10 trials of 5
             steps, by Bayesian optimisation. All workers use the choice of worker 0.
 
-    Costs, per worker and step, for M bytes of gradients on P workers: 2 M (P - 1)/P bytes in 2 (P - 1) messages a
-    group, as an all-reduce; native halves less than 4 P bytes more for each half of a group. One extra copy of the
-    gradients and, native, 1/P of one. Tuning: 8 bytes to each worker every 5 steps, 10 times.
+    Costs, per worker and step, for M bytes of gradients on P workers: 2 M (P - 1)/P bytes in 2 (P - 1) messages per
+    group, like an all-reduce. Padding adds less than 4 P bytes to each native collective. Memory: one extra copy of the
+    gradients, plus 1/P of a copy with native collectives. Tuning sends 8 bytes to each worker every 5 steps, 10 times.
 
     Use it if communication takes about as long as compute: what backward cannot hide is hidden by the next forward. Do
     not use it with an optimizer that looks at all gradients at once, or with clipping by a global norm: the whole sum
@@ -92,30 +101,30 @@ class DeAR(Strategy):
 
     name = "dear"
     paper = papers.DEAR
-    needs = Needs(lanes=True, attachable=True)
+    requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"
-    searched = {
+    search_space = {
         "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB"),
         "exchange": ("native", "ring"),
     }
 
-    bucket_size: Size | None = _THRESHOLD
+    bucket_size: Size | None = _DEFAULT_THRESHOLD
     modules_per_bucket: Count | None = None
-    exchange: Exchange = "native"
+    exchange: DeARExchange = "native"
     tune: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.modules_per_bucket is not None and (self.bucket_size != _THRESHOLD or self.tune):
+        if self.modules_per_bucket is not None and (self.bucket_size != _DEFAULT_THRESHOLD or self.tune):
             raise StrategyError(
                 f"dear: modules_per_bucket={self.modules_per_bucket} says what a group is, and so does bucket_size.\n"
                 "  give modules_per_bucket alone, or bucket_size and tune without it"
             )
-        if self.tune and not (self.bucket_size and _BOUNDS[0] <= self.bucket_size <= _BOUNDS[1]):
+        if self.tune and not (self.bucket_size and _TUNING_BOUNDS[0] <= self.bucket_size <= _TUNING_BOUNDS[1]):
             raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return Alone() if ctx.num_workers == 1 else _DeAR(self, ctx, loop)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return NoOpHooks() if ctx.num_workers == 1 else _DeARHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -126,53 +135,68 @@ class DeAR(Strategy):
             Equivalence(DeAR(bucket_size=None, exchange="ring"), "equals", Synchronous(exchange="ring")),
         )
 
-    # --- closed form ------------------------------------------------------------------------------------------------
+    # --- analytical cost model ---
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        if place.num_workers == 1:
-            return Single().cost(workload, place, batch, model)
-        compute = cost_terms.slowest(workload, place, batch, model)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        if placement.num_workers == 1:
+            return Single().cost(workload, placement, batch, compute_model)
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         groups = module_groups(
             workload, self.bucket_size if self.modules_per_bucket is None else None, self.modules_per_bucket
         )
         numels = [sum(workload.parameters[i].numel for i in group) for group in groups]
-        halves = {numel: self._halves(numel, workload, place, model) for numel in set(numels)}
-        parts = [halves[numel] for numel in numels]
-        update = [_update_time(group, workload, place, model) for group in groups]
-        scatter, gather = [part.scatter for part in parts], [part.gather for part in parts]
-        rows = Groups(layers=layers_of(workload, groups), scatter=scatter, gather=gather, update=update)
-        times = timeline(compute.forwards, compute.backward, rows)
+        cost_by_numel = {numel: self._group_cost(numel, workload, placement, compute_model) for numel in set(numels)}
+        group_costs = [cost_by_numel[numel] for numel in numels]
+        update = [_update_time(group, workload, placement, compute_model) for group in groups]
+        scatter, gather = (
+            [group_cost.scatter for group_cost in group_costs],
+            [group_cost.gather for group_cost in group_costs],
+        )
+        group_times = GroupTimes(
+            layers=layers_by_group(workload, groups), scatter=scatter, gather=gather, update=update
+        )
+        times = estimate_step_time(compute.forward_by_layer, compute.backward, group_times)
         return Cost(
             compute=times.seconds - times.exposed,
             exposed_communication=times.exposed,
             hidden_communication=sum(scatter) + sum(gather) - times.exposed,
-            sent=summed((part.sent for part in parts), place.num_ranks),
-            memory=cost_terms.worker_memory(workload, compute.samples, shards=sum(part.shard for part in parts)),
-            notes=(f"{len(groups)} group(s), their halves one after another", *self._assumed(parts)),
+            sent=sum_traffic((group_cost.sent for group_cost in group_costs), placement.num_ranks),
+            memory=cost_terms.worker_memory(
+                workload, compute.samples, shards=sum(group_cost.shard_bytes for group_cost in group_costs)
+            ),
+            notes=(f"{len(groups)} group(s), their halves one after another", *self._cost_notes(group_costs)),
         )
 
-    def _halves(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> _Pair:
-        """The halves of one group, in the way that is asked for; for "measured" the one that wins by closed forms."""
-        workers = place.num_workers
-        ways: dict[Way, _Pair] = {}
+    def _group_cost(
+        self, numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
+    ) -> _GroupCost:
+        """Estimate one group's reduce-scatter and all-gather. For "measured", take the faster estimate."""
+        workers = placement.num_workers
+        costs: dict[Implementation, _GroupCost] = {}
         if self.exchange != "ring":
             padded = numel + -numel % workers
-            scatter, first = cost_terms.native_collective(place, "reduce_scatter", padded, workload)
-            gather, second = cost_terms.native_collective(place, "all_gather", padded, workload)
-            sent = tuple(a + b for a, b in zip(first, second, strict=True))
-            ways["native"] = _Pair("native", scatter, gather, sent, padded // workers * workload.element_size)
+            scatter, scatter_traffic = cost_terms.backend_collective_cost(placement, "reduce_scatter", padded, workload)
+            gather, gather_traffic = cost_terms.backend_collective_cost(placement, "all_gather", padded, workload)
+            sent = tuple(a + b for a, b in zip(scatter_traffic, gather_traffic, strict=True))
+            costs["native"] = _GroupCost("native", scatter, gather, sent, padded // workers * workload.element_size)
         if self.exchange != "native":
-            scatter, _ = cost_terms.own_collective(place, "reduce_scatter", "ring", numel, workload, model)
-            gather, _ = cost_terms.own_collective(place, "all_gather", "ring", numel, workload, model)
+            scatter, _ = cost_terms.p2p_collective_cost(
+                placement, "reduce_scatter", "ring", numel, workload, compute_model
+            )
+            gather, _ = cost_terms.p2p_collective_cost(placement, "all_gather", "ring", numel, workload, compute_model)
             # As in an all-reduce, worker r ends the first half with chunk r + 1.
-            _, sent = cost_terms.own_collective(place, "all_reduce", "ring", numel, workload, model)
-            ways["ring"] = _Pair("ring", scatter, gather, sent, 0)
-        return ways[faster({way: halves.scatter + halves.gather for way, halves in ways.items()})]
+            _, sent = cost_terms.p2p_collective_cost(placement, "all_reduce", "ring", numel, workload, compute_model)
+            costs["ring"] = _GroupCost("ring", scatter, gather, sent, 0)
+        return costs[
+            pick_faster({implementation: cost.scatter + cost.gather for implementation, cost in costs.items()})
+        ]
 
-    def _assumed(self, parts: Sequence[_Pair]) -> list[str]:
+    def _cost_notes(self, group_costs: Sequence[_GroupCost]) -> list[str]:
         notes = []
         if self.exchange == "measured":
-            rings = sum(part.way == "ring" for part in parts)
+            rings = sum(cost.implementation == "ring" for cost in group_costs)
             notes.append(
                 f"exchange=measured: ring for {rings} group(s), by the analytical model; a run takes what it times"
             )
@@ -182,104 +206,104 @@ class DeAR(Strategy):
 
 
 @dataclass(frozen=True)
-class _Pair:
-    """Both halves of one group's all-reduce: seconds of each, what each worker sends, bytes of its shard."""
+class _GroupCost:
+    """Cost of one group: reduce-scatter and all-gather seconds, per-rank traffic, and shard size."""
 
-    way: Way
+    implementation: Implementation
     scatter: float
     gather: float
     sent: tuple[Traffic, ...]
-    shard: int
+    shard_bytes: int
 
 
-def _update_time(group: Sequence[int], workload: Workload, place: Placement, model: ComputeModel) -> float:
-    """Seconds of a group's update on the slowest worker."""
-    part = update_work(workload, sum(workload.parameters[i].numel for i in group))
-    # A fused update launches the same kernels whatever it is given, one that is not so many for each tensor.
+def _update_time(group: Sequence[int], workload: Workload, placement: Placement, compute_model: ComputeModel) -> float:
+    """Return the seconds of a group's optimizer update on the slowest worker."""
+    update = update_op_cost(workload, sum(workload.parameters[i].numel for i in group))
+    # A fused optimizer launches a fixed number of kernels; an unfused one launches them per tensor.
     per_tensor = workload.update_kernels // len(workload.parameters)
     kernels = per_tensor * len(group) or workload.update_kernels
-    work = Work(part.name, part.flop, part.nbytes, part.dtype, kernels)
-    return cost_terms.slowest_time(work, place, model)
+    work = OpCost(update.name, update.flop, update.nbytes, update.dtype, kernels)
+    return cost_terms.slowest_op_time(work, placement, compute_model)
 
 
-def _pipeline(strategy: DeAR, ctx: Context, model: nn.Module, optimizer: Optimizer) -> Pipeline:
-    return Pipeline(
+def _build_reducer(strategy: DeAR, ctx: Context, model: nn.Module, optimizer: Optimizer) -> DeARReducer:
+    return DeARReducer(
         ctx,
         model,
         optimizer,
-        threshold=strategy.bucket_size,
-        neighbours=strategy.modules_per_bucket,
+        bucket_size=strategy.bucket_size,
+        modules_per_bucket=strategy.modules_per_bucket,
         exchange=strategy.exchange,
-        tuner=Tuner(*_BOUNDS, start=float(strategy.bucket_size or 0)) if strategy.tune else None,
+        tuner=BayesianTuner(*_TUNING_BOUNDS, start=float(strategy.bucket_size or 0)) if strategy.tune else None,
     )
 
 
-class _DeAR(Attachment):
-    """Gradients are None after backward, for what is in them then is nobody's sum."""
+class _DeARHooks(StepHooks):
+    """Step hooks for DeAR. Gradients are None after backward, because they are only partly reduced."""
 
     owns_step = True
     sums_gradients = True
-    applies_late = True
+    defers_updates = True
 
-    def __init__(self, strategy: DeAR, ctx: Context, loop: Loop) -> None:
+    def __init__(self, strategy: DeAR, ctx: Context, loop: TrainingLoop) -> None:
         self._ctx, self._loop = ctx, loop
-        self._pipeline = _pipeline(strategy, ctx, loop.model, loop.optimizer)
+        self._reducer = _build_reducer(strategy, ctx, loop.model, loop.optimizer)
         self._open = self._exchanged = False
 
-    def forward_ended(self, parameter: nn.Parameter) -> None:
-        if self._pipeline.waits(parameter):
-            self._pipeline.apply_unused()
+    def after_forward(self, parameter: nn.Parameter) -> None:
+        if self._reducer.has_pending_update(parameter):
+            self._reducer.apply_unused()
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
-        self._pipeline.buckets.flag_nonfinite(parameter, value)
+        self._reducer.buckets.flag_nonfinite(parameter, value)
 
-    def arrived(self, parameter: nn.Parameter, *, last: bool) -> None:
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if last:
             self._begin()
-        self._pipeline.arrived(parameter, last=last)
+        self._reducer.on_grad_ready(parameter, last=last)
 
-    def gradients_ready(self) -> None:
+    def after_backward(self) -> None:
         self._begin()
-        parameters = self._pipeline.parameters
+        parameters = self._reducer.parameters
         used = [parameter.grad is not None for parameter in parameters]
-        self._pipeline.flush()
+        self._reducer.flush()
         if self._loop.skip_unused:
-            anywhere = torch.tensor(used, dtype=torch.uint8, device=parameters[0].device)
-            dist.all_reduce(anywhere, dist.ReduceOp.MAX, group=self._ctx.workers)
-            flags = zip(parameters, anywhere.tolist(), strict=True)
-            self._pipeline.unused = frozenset(parameter for parameter, flag in flags if not flag)
-        self._pipeline.wait()
+            used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=parameters[0].device)
+            dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._ctx.workers)
+            flags = zip(parameters, used_on_any_rank.tolist(), strict=True)
+            self._reducer.unused = frozenset(parameter for parameter, flag in flags if not flag)
+        self._reducer.wait()
         for parameter in parameters:
             parameter.grad = None
         self._open, self._exchanged = False, True
 
     def _begin(self) -> None:
         if not self._open:
-            self._open, self._pipeline.weight = True, self._loop.share()
-            self._pipeline.buckets.open()
+            self._open, self._reducer.weight = True, self._loop.batch_weight()
+            self._reducer.buckets.reset_pending()
 
-    def step(self, take: Callable[[], Any]) -> None:
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
         if self._exchanged:  # a loop may step before its first backward
-            self._pipeline.end_step()
+            self._reducer.end_step()
             self._exchanged = False
 
     def apply_pending_updates(self) -> None:
-        self._pipeline.apply_pending_updates()
+        self._reducer.apply_pending_updates()
 
     def state_dict(self) -> dict[str, Any]:
-        self._pipeline.apply_pending_updates()
-        tuner = self._pipeline.tuner
+        self._reducer.apply_pending_updates()
+        tuner = self._reducer.tuner
         return {"tuner": tuner.state_dict()} if tuner else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        pipeline, tuning = self._pipeline, state.get("tuner")  # none of a worker that trained alone
-        pipeline.forget()
-        if pipeline.tuner and tuning:
-            pipeline.tuner.load_state_dict(tuning)
-            pipeline.use_threshold(pipeline.tuner.value)
+        reducer, tuning = self._reducer, state.get("tuner")  # absent after a single-worker run
+        reducer.discard_pending_updates()
+        if reducer.tuner and tuning:
+            reducer.tuner.load_state_dict(tuning)
+            reducer.use_threshold(reducer.tuner.value)
 
     def finish(self) -> None:
-        self._pipeline.apply_pending_updates()
+        self._reducer.apply_pending_updates()
 
     def close(self) -> None:
-        self._pipeline.close()
+        self._reducer.close()

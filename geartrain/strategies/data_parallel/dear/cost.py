@@ -1,10 +1,11 @@
-"""The closed forms of DeAR: when each half of each all-reduce starts and ends.
+"""Analytical model of when DeAR's reduce-scatters (RS) and all-gathers (AG) start and end.
 
     start RS(g)   = max(r_g, end RS(g+1))             start AG(1)    = max(end of backward, end RS(1))
     begin of g    = max(end of g-1, end AG(g))        start AG(g+1)  = begin of g
     T             = max(end of backward, end RS(1)) - start AG(1) of the step before
 
-g a group of modules in forward order, r_g when its gradients are there; an update precedes the forward of its group.
+Here g is a group of modules in forward order, and r_g is the time at which its gradients are ready. A group is updated
+just before its forward pass.
 
 Source: derived from the authors' code of Zhang et al., 2023, arXiv 2302.12445.
 """
@@ -14,18 +15,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from geartrain.distributed.cost_terms import Workload, one_after_another
+from geartrain.distributed.cost_terms import Workload, sequential_finish_time
 from geartrain.perf.workload.spec import UNUSED
-from geartrain.training.attach.forward_order import group_neighbours
+from geartrain.training.attach.forward_order import group_consecutive
 
 
 @dataclass(frozen=True)
-class Timeline:
-    """One step in the middle of a run.
+class DeARStepTime:
+    """Duration of one steady-state step.
 
     Attributes:
-        seconds: of the step.
-        exposed: of them the worker stood still for.
+        seconds: Total step time.
+        exposed: Seconds for which the worker is blocked on communication.
     """
 
     seconds: float
@@ -33,12 +34,12 @@ class Timeline:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Groups:
-    """Groups of parameters in forward order, in seconds.
+class GroupTimes:
+    """Timings of the parameter groups, in forward order.
 
     Attributes:
-        layers: of each group, the layers that use its parameters; None for a parameter that no layer uses.
-        scatter, gather, update: what the halves and the update of each group take.
+        layers: For each group, the layers that use its parameters; None for an unused parameter.
+        scatter, gather, update: Seconds of each group's reduce-scatter, all-gather and optimizer update.
     """
 
     layers: Sequence[Sequence[int | None]]
@@ -47,44 +48,44 @@ class Groups:
     update: Sequence[float]
 
 
-def timeline(forward: Sequence[float], backward: Sequence[float], groups: Groups) -> Timeline:
-    """The rule at the top of this module.
+def estimate_step_time(forward: Sequence[float], backward: Sequence[float], groups: GroupTimes) -> DeARStepTime:
+    """Return the step time given by the recurrence in the module docstring.
 
     Args:
         forward, backward: seconds of each layer, both in forward order.
     """
-    now, stood = _through_forward(forward, groups)
-    arrived = [0.0] * len(backward)
+    now, stalled = _estimate_forward(forward, groups)
+    grad_ready_times = [0.0] * len(backward)
     for layer in reversed(range(len(backward))):
         now += backward[layer]
-        arrived[layer] = now
-    ready = [max(now if layer is None else arrived[layer] for layer in layers) for layers in groups.layers]
-    end = max(now, one_after_another(ready[::-1], groups.scatter[::-1]))
-    return Timeline(end, stood + end - now)
+        grad_ready_times[layer] = now
+    ready = [max(now if layer is None else grad_ready_times[layer] for layer in layers) for layers in groups.layers]
+    end = max(now, sequential_finish_time(ready[::-1], groups.scatter[::-1]))
+    return DeARStepTime(end, stalled + end - now)
 
 
-def _through_forward(forward: Sequence[float], groups: Groups) -> tuple[float, float]:
-    """The end of forward, from the start of AG(1), and how much of it was standing still."""
+def _estimate_forward(forward: Sequence[float], groups: GroupTimes) -> tuple[float, float]:
+    """Return the seconds from the first all-gather to the end of forward, and the seconds stalled."""
     needed = [-1] * len(forward)
     for group, layers in enumerate(groups.layers):
         for layer in layers:
             if layer is not None:
                 needed[layer] = group
-    now, stood, pending, gathered = 0.0, 0.0, 0, groups.gather[0]
+    now, stalled, pending, gathered = 0.0, 0.0, 0, groups.gather[0]
     for last, seconds in [*zip(needed, forward, strict=True), (len(groups.layers) - 1, 0.0)]:
         while pending <= last:
-            stood += max(0.0, gathered - now)
+            stalled += max(0.0, gathered - now)
             now = max(now, gathered)
             if pending + 1 < len(groups.layers):
                 gathered = now + groups.gather[pending + 1]
             now += groups.update[pending]
             pending += 1
         now += seconds
-    return now, stood
+    return now, stalled
 
 
 def module_groups(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:
-    """Positions in `workload.parameters` of each group, see `group_neighbours`."""
+    """Return each group's indices into `workload.parameters`. See `group_consecutive`."""
     parameters, modules = workload.parameters, list[list[int]]()
     for index, parameter in enumerate(parameters):
         owner = parameter.name.rpartition(".")[0]
@@ -92,12 +93,12 @@ def module_groups(workload: Workload, threshold: int | None, count: int | None) 
             modules.append([])
         modules[-1].append(index)
     sizes = [sum(parameters[index].numel for index in module) * workload.element_size for module in modules]
-    groups = group_neighbours(sizes, [0] * len(sizes), threshold=threshold, count=count)
+    groups = group_consecutive(sizes, [0] * len(sizes), threshold=threshold, count=count)
     return [[index for module in group for index in modules[module]] for group in groups]
 
 
-def layers_of(workload: Workload, groups: Sequence[Sequence[int]]) -> list[list[int | None]]:
-    """The layer that uses each parameter of each group."""
+def layers_by_group(workload: Workload, groups: Sequence[Sequence[int]]) -> list[list[int | None]]:
+    """Return, for each group, the index of the layer that uses each of its parameters."""
     used: dict[int, int | None] = {}
     for number, layer in enumerate(workload.layers):
         used.update({p.index: None if layer.name == UNUSED else number for p in layer.parameters})

@@ -1,16 +1,16 @@
-"""`Tuner`: finds a number while training goes on, by Bayesian optimisation of the time of a step.
+"""Online tuning of a scalar by Bayesian optimisation of the step time.
 
     trial k     a window of steps with x_k; y_k = mean time of the steps in it, without the first one, which may pay for
                 the change. The very first window of a run warms up and does not count.
-    x_1         = where one starts
+    x_1         = the initial value
     x_k+1       = argmax over a grid of E[max(0, y_best - xi * s - Y(x))],   Y ~ Gaussian process through the trials
     in the end  the x_k with the least y_k
 
-Times are standardised before the process is fitted, s is their standard deviation, and x is taken in the logarithm:
-all three are chosen. Deterministic: the same times give the same trials.
+Three details are our own choices: times are standardised before fitting, s is their standard deviation, and x is on a
+log scale. The tuner is deterministic: the same times give the same trials.
 
-Source: Zhang et al., 2023, arXiv 2302.12445, tunes its buffer size so (10 trials of 5 steps, xi = 0.1); the process is
-scikit-learn's.
+Source: Zhang et al., 2023, arXiv 2302.12445, tune their buffer size this way (10 trials of 5 steps, xi = 0.1). The
+Gaussian process is scikit-learn's.
 """
 
 from __future__ import annotations
@@ -26,21 +26,22 @@ from numpy.typing import NDArray
 
 from geartrain.common.errors import ConfigurationError
 
-_GRID = 200
+_GRID_POINTS = 200
 """Points among which the next trial is chosen."""
 
 
-class Tuner:
-    """Proposes values for a number above 0, given how long steps take with them.
+class BayesianTuner:
+    """Searches for the positive value that minimizes the observed step time.
 
     Args:
-        low, high: bounds.
-        start: the first value.
-        trials: how many values are tried.
-        window: steps of each trial, 2 or more.
-        xi: how much better, in standard deviations of the times, a value shall be expected to be.
+        low, high: Bounds of the search.
+        start: The first value to try.
+        trials: Number of values to try.
+        window: Steps per trial, at least 2.
+        xi: Exploration margin of the expected improvement, in standard deviations of the times.
 
-    Raises ConfigurationError where scikit-learn is not installed.
+    Raises:
+        ConfigurationError: If scikit-learn is not installed.
 
     Example:
         tuner = Tuner(1e6, 100e6, start=25e6)
@@ -64,7 +65,7 @@ class Tuner:
         self.done = False
 
     def observe(self, seconds: float) -> bool:
-        """A step took so long; whether a new value is due."""
+        """Record a step time, and return whether the current trial is complete."""
         if self.done:
             return False
         self._seconds.append(seconds)
@@ -77,24 +78,24 @@ class Tuner:
         self._tried.append((self.value, mean))
         return True
 
-    def proposal(self) -> float:
-        """The next value to try, or after the last trial the best of them."""
+    def propose(self) -> float:
+        """Return the next value to try, or the best value once all trials are done."""
         if len(self._tried) < self._trials:
             return self._most_promising()
         return min(self._tried, key=lambda trial: trial[1])[0]
 
     def use(self, value: float) -> None:
-        """Go on with this value: a proposal."""
+        """Make a proposed value the current one."""
         self.value, self.done = value, len(self._tried) >= self._trials
 
     def _most_promising(self) -> float:
-        from sklearn.exceptions import ConvergenceWarning  # only those who tune have it, and wait for it
+        from sklearn.exceptions import ConvergenceWarning  # optional and slow to import
         from sklearn.gaussian_process import GaussianProcessRegressor
         from sklearn.gaussian_process.kernels import Matern
 
         process = GaussianProcessRegressor(Matern(0.2, (0.05, 2.0), nu=2.5), alpha=1e-4, normalize_y=True)
-        grid = np.linspace(0.0, 1.0, _GRID)
-        points = np.array([self._place(value) for value, _ in self._tried])
+        grid = np.linspace(0.0, 1.0, _GRID_POINTS)
+        points = np.array([self._normalize(value) for value, _ in self._tried])
         times = np.array([seconds for _, seconds in self._tried])
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", ConvergenceWarning)  # a length scale at its bound is as good as another
@@ -103,8 +104,8 @@ class Tuner:
         gain = _expected_improvement(mean, deviation, times.min() - self._xi * times.std())
         return self._low * math.exp(float(grid[int(np.argmax(gain))]) * math.log(self._high / self._low))
 
-    def _place(self, value: float) -> float:
-        """From 0 at the lower bound to 1 at the upper one."""
+    def _normalize(self, value: float) -> float:
+        """Map `value` to [0, 1] on a log scale between the bounds."""
         return math.log(value / self._low) / math.log(self._high / self._low)
 
     def state_dict(self) -> dict[str, Any]:
@@ -124,9 +125,9 @@ class Tuner:
 def _expected_improvement(
     mean: NDArray[np.float64], deviation: NDArray[np.float64], target: float
 ) -> NDArray[np.float64]:
-    """E[max(0, target - Y)] for normal Y."""
+    """Return E[max(0, target - Y)] for a normally distributed Y."""
     gain = target - mean
     score = gain / np.maximum(deviation, 1e-12)
-    below = np.array([math.erfc(-value / math.sqrt(2)) / 2 for value in score])
+    cdf = np.array([math.erfc(-value / math.sqrt(2)) / 2 for value in score])
     density = np.exp(-(score**2) / 2) / math.sqrt(2 * math.pi)
-    return np.asarray(gain * below + deviation * density)
+    return np.asarray(gain * cdf + deviation * density)

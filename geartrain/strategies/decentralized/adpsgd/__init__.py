@@ -1,30 +1,30 @@
-"""ADPSGD: learners train without waiting for anybody, while a lane of each averages its model with one other at a time.
+"""AD-PSGD: workers train without blocking, while background tasks average pairs of models.
 
     X <- X W_k - lr * g(x_stale_i) e_i^T            one logical update; W_k averages one pair, both become (x_i + x_j)/2
 
-    gradient loop     g = gradient at the model read last;  x <- x - lr * g;  read x        x as it is by now
-    averaging lane    active learner:   s <- x;  send s to a random neighbour;  receive its y;  x <- x + (y - s)/2
-                      passive learner:  receive s from anybody;  y <- x;  x <- x + (s - y)/2;  send y
-    answer            the mean of all models
+    gradient loop     g = gradient at the last snapshot;  x <- x - lr * g;  take a snapshot of the current x
+    background task   active worker:   s <- x;  send s to a random neighbour;  receive its y;  x <- x + (y - s)/2
+                      passive worker:  receive s from any rank;  y <- x;  x <- x + (s - y)/2;  send y
+    result            the mean of all models
 
-Even learners are active and odd ones passive: nobody waits for somebody who waits, so there is no deadlock. The passive
-side's "y <- x; x <- x + (s - y)/2" is one critical section, and both sides add the same difference: a pair's exchange
-keeps the sum of the two models, whatever either has learned meanwhile.
+Even workers are active and odd ones passive. Only active workers wait for a reply, so there is no deadlock. On the
+passive side, "y <- x; x <- x + (s - y)/2" is one critical section. Both sides apply the same difference, so an exchange
+preserves the sum of the two models even if either is updated meanwhile.
 
-The gradient is evaluated at the model read at the end of the step before, and applied to the model as it is then.
+The gradient is evaluated at the snapshot from the end of the previous step, and applied to the current model.
 
-Ending: an active learner's lane stops after its exchange; passive lanes answer until all have come together, then one
-all-reduce averages the models. A learner whose process dies is noticed by who exchanges with it and asked no more; the
-average is that of the others. One that dies while a passive learner receives its model goes unnoticed by gloo: then the
-run ends when nobody has gone on for the engine's patience.
+At the end, an active worker's background task stops after its current exchange. Passive workers keep replying until all
+have finished; then one all-reduce averages the models. A dead worker is detected by its exchange partners, which stop
+contacting it, and is left out of the average. Gloo does not detect a worker that dies while a passive worker is
+receiving its model; the run then ends at the engine's timeout.
 
-Hierarchical (H-ADPSGD): the workers of a node are one learner. Its leader reads x and broadcasts it, all compute, an
-all-reduce in the node sums the gradients, the leader applies them and averages.
+In the hierarchical variant (H-ADPSGD), the workers of a node form a replica group that acts as one worker. Its leader
+broadcasts x, all members compute and all-reduce gradients, and the leader applies them and averages.
 
-Differs from the paper: the active side adds (y - s)/2 where it is written x <- (x + y)/2, which is the same when x is
-still s, and else keeps a gradient that was applied during the exchange whole. Momentum stays local. Of an odd number of
-learners the first and the last are both active, so a ring and an exponential graph are not closed between them. Buffers
-in floating point (batch norm) stay local and are averaged at the end.
+Differs from the paper: the active side adds (y - s)/2 instead of setting x <- (x + y)/2. This is the same if x is still
+s, and otherwise fully preserves a gradient applied during the exchange. Momentum stays local. With an odd number of
+workers, the first and last are both active, so ring and exponential graphs have no edge between them. Floating-point
+buffers (batch norm) stay local and are averaged at the end.
 """
 
 from __future__ import annotations
@@ -39,31 +39,37 @@ import torch.distributed as dist
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging import mixing
-from geartrain.distributed.averaging.membership import Members
+from geartrain.distributed.averaging.membership import ElasticGroup
 from geartrain.distributed.averaging.replica_groups import (
     ReplicaGroup,
-    buffers_of,
-    collective_cost,
-    distance,
-    replica_groups_of,
+    assign_replica_groups,
+    float_buffers,
+    grouped_collective_cost,
+    l2_distance,
 )
-from geartrain.distributed.collectives.survivors import mean, survivors
+from geartrain.distributed.collectives.survivors import average_over_survivors, find_survivors
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.exchange.sharded_optimizer import ShardUpdate, shard_layout
-from geartrain.perf.capture.meta_ops import copy
+from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, shard_layout
+from geartrain.perf.capture.meta_ops import copy_or_charge
 from geartrain.strategies import papers
-from geartrain.strategies.decentralized.adpsgd.pairs import ALONE, Active, Passive, SharedModel, Side
-from geartrain.training.authoring import Batches, Context, Count, Needs, StepResult, Strategy, Task, Worker
-from geartrain.training.core.backward import backward, nonfinite_flag_of, on_device
-from geartrain.training.core.buckets import GradientBuckets, flat_parameters
+from geartrain.strategies.decentralized.adpsgd.averagers import (
+    NO_PARTNERS,
+    ActiveAverager,
+    PairAverager,
+    PassiveAverager,
+    SharedModel,
+)
+from geartrain.training.authoring import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
+from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class ADPSGD(Strategy):
-    """Asynchronous decentralised parallel SGD: gradients wait for nobody, pairs of models are averaged beside them.
+    """Asynchronous decentralised parallel SGD: pairs of models are averaged in the background.
 
         x_i <- x_i - lr * g(x_stale_i)          in the gradient loop
-        x_i, x_j <- (x_i + x_j)/2               in a lane, one random neighbour at a time
+        x_i, x_j <- (x_i + x_j)/2               in a background task, one random neighbour at a time
 
     Args:
         graph: "random": an active worker averages with any passive one, as in the paper; "ring": with one of its two
@@ -76,12 +82,13 @@ class ADPSGD(Strategy):
             drift apart otherwise.
         hierarchical: the workers of a node sum their gradients and act as one.
 
-    Costs: a pair's exchange sends S bytes, the model, each way, in one message each. How many there are depends on
-    time. Memory: the model four times (read, shared, and a pair's two buffers), gradient, optimizer.
+    Costs: an exchange sends the model, S bytes, in one message in each direction. The number of exchanges depends on
+    timing. Memory: four copies of the model (snapshot, shared copy, two exchange buffers), the gradients and the
+    optimizer state.
 
-        gradients per second   1/(t_grad + t_apply) of each learner, whatever the others do
-        exchanges per second   1/(2 alpha + 2 S/B) of each active learner, in parallel
-        steps_per_average = k  a step takes max(t_grad + t_apply, (2 alpha + 2 S/B)/k), more where learners are busy
+        gradients per second   1/(t_grad + t_apply) per worker, independent of the others
+        exchanges per second   1/(2 alpha + 2 S/B) per active worker, in parallel
+        steps_per_average = k  a step takes max(t_grad + t_apply, (2 alpha + 2 S/B)/k), more if partners are busy
 
     Use it if workers differ in speed, if their speed changes, or if the network is slow: a slow worker delays only the
     one that averages with it. Runs are not repeatable on real processes, because results depend on when messages
@@ -95,8 +102,8 @@ class ADPSGD(Strategy):
     name = "adpsgd"
     paper = papers.AD_PSGD_SPECTRAL
     effect = "gossip"
-    needs = Needs(any_source=True, lanes=True, timed=True)
-    no_loop = (
+    requirements = Requirements(any_source=True, background_tasks=True, timing_dependent=True)
+    attach_unsupported_reason = (
         "another thread changes the model at any time, also in the middle of a loop's forward and backward; dpsgd "
         "averages with neighbours between steps"
     )
@@ -111,24 +118,26 @@ class ADPSGD(Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker:
         return _ADPSGDWorker(self, ctx, task)
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        learners = replica_groups_of(place.nodes[: place.num_workers], hierarchical=self.hierarchical)
-        leaders = [members[0] for members in learners]
-        compute = cost_terms.slowest(workload, place, batch, model)
-        sent = [Traffic()] * place.num_ranks
-        in_node = collective_cost("all_reduce", place, workload, learners, sent)
-        in_node += collective_cost("broadcast", place, workload, learners, sent)
-        reading = cost_terms.passes_time(place, 2, 1, workload, model)
-        step = compute.gradient + compute.update + reading + in_node
-        seconds = exchange_time(place, leaders, workload.gradient_bytes, self.graph)
-        least = 0.0 if self.steps_per_average is None else seconds / self.steps_per_average
-        for leader, exchanges in self._exchanges(leaders, max(step, least), seconds).items():
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        replica_groups = assign_replica_groups(placement.nodes[: placement.num_workers], hierarchical=self.hierarchical)
+        leaders = [members[0] for members in replica_groups]
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        sent = [Traffic()] * placement.num_ranks
+        intra_node_seconds = grouped_collective_cost("all_reduce", placement, workload, replica_groups, sent)
+        intra_node_seconds += grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
+        copy_seconds = cost_terms.memory_passes_time(placement, 2, 1, workload, compute_model)
+        step = compute.forward_backward + compute.update + copy_seconds + intra_node_seconds
+        seconds = exchange_time(placement, leaders, workload.gradient_bytes, self.graph)
+        min_step_time = 0.0 if self.steps_per_average is None else seconds / self.steps_per_average
+        for leader, exchanges in self._exchanges_per_step(leaders, max(step, min_step_time), seconds).items():
             sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
-        gap = mixing.spectral_gap(mixing.mean_exchange(self.graph, len(leaders)))
+        gap = mixing.spectral_gap(mixing.expected_pair_matrix(self.graph, len(leaders)))
         return Cost(
-            compute=compute.gradient + compute.update + reading,
-            exposed_communication=in_node,
-            wait=max(0.0, least - step),
+            compute=compute.forward_backward + compute.update + copy_seconds,
+            exposed_communication=intra_node_seconds,
+            wait=max(0.0, min_step_time - step),
             hidden_communication=seconds,
             sent=tuple(sent),
             memory=cost_terms.worker_memory(
@@ -142,23 +151,27 @@ class ADPSGD(Strategy):
             ),
         )
 
-    def _exchanges(self, leaders: Sequence[int], step: float, seconds: float) -> dict[int, float]:
-        """Exchanges of each learner during a step: those it begins, or those in which it answers."""
-        asked = mixing.partners(self.graph, len(leaders))
-        found = dict.fromkeys(leaders, 0.0)
-        most = inf if self.averages_per_step is None else self.averages_per_step
-        for active, those in enumerate(asked):
-            count = min(step / seconds, most) if those else 0.0
-            found[leaders[active]] += count
-            for passive in those:
-                found[leaders[passive]] += count / len(those)
-        return found
+    def _exchanges_per_step(self, leaders: Sequence[int], step: float, seconds: float) -> dict[int, float]:
+        """Return, by leader rank, the expected number of exchanges started or answered per step."""
+        partners = mixing.bipartite_partners(self.graph, len(leaders))
+        counts = dict.fromkeys(leaders, 0.0)
+        max_exchanges = inf if self.averages_per_step is None else self.averages_per_step
+        for active, peers in enumerate(partners):
+            count = min(step / seconds, max_exchanges) if peers else 0.0
+            counts[leaders[active]] += count
+            for passive in peers:
+                counts[leaders[passive]] += count / len(peers)
+        return counts
 
 
 def exchange_time(place: Placement, leaders: Sequence[int], nbytes: int, graph: mixing.PairGraph = "random") -> float:
-    """Seconds of one exchange, there and back: 2 alpha + 2 S/B, the mean over who asks whom; 0 for one learner."""
-    pairs = [(leaders[i], leaders[j]) for i, those in enumerate(mixing.partners(graph, len(leaders))) for j in those]
-    pairs = pairs[:1] if place.alike else pairs
+    """Return the round-trip seconds 2 alpha + 2 S/B, averaged over all pairs; 0 if there are none."""
+    pairs = [
+        (leaders[i], leaders[j])
+        for i, peers in enumerate(mixing.bipartite_partners(graph, len(leaders)))
+        for j in peers
+    ]
+    pairs = pairs[:1] if place.homogeneous else pairs
     seconds = [
         cost_terms.transfer_time(place, [(i, j, nbytes)]) + cost_terms.transfer_time(place, [(j, i, nbytes)])
         for i, j in pairs
@@ -169,117 +182,119 @@ def exchange_time(place: Placement, leaders: Sequence[int], nbytes: int, graph: 
 class _ADPSGDWorker(Worker):
     def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
         self._strategy, self._ctx, self._task = strategy, ctx, task
-        self._learner = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
+        self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
         self.model = task.model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = nonfinite_flag_of(self.model)
+        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         layout = shard_layout(self.model, 1, "even")
-        self._read = flat_parameters(layout)
+        self._snapshot = flatten_parameters(layout)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
-        self._shared = SharedModel(ctx, self._read.clone())
+        self._shared = SharedModel(ctx, self._snapshot.clone())
         shapes = [parameter.shape for parameter in layout.parameters]
-        self._update = ShardUpdate(task, self._shared.flat, self._buckets.flats[0], shapes)
-        self._since, self._bound = 0, strategy.steps_per_average
-        self._side = self._make_side()
-        self._members = Members(ctx)
+        self._update = ShardOptimizer(task, self._shared.flat, self._buckets.flat_buffers[0], shapes)
+        self._steps_since_average, self._step_limit = 0, strategy.steps_per_average
+        self._averager = self._make_averager()
+        self._members = ElasticGroup(ctx)
 
-    def _make_side(self) -> Side | None:
-        learner, ctx = self._learner, self._ctx
-        group = ctx.group(learner.ranks)  # the lane's own
-        watching = ctx.group(learner.ranks) if self._bound else None
-        if group is None or learner.count == 1:
+    def _make_averager(self) -> PairAverager | None:
+        replica_group, ctx = self._replica_group, self._ctx
+        group = ctx.group(replica_group.leader_ranks)  # reserved for the background task
+        liveness_group = ctx.group(replica_group.leader_ranks) if self._step_limit else None
+        if group is None or replica_group.count == 1:
             return None
-        partners = mixing.partners(self._strategy.graph, learner.count)
-        mine = partners[learner.index]
-        if mine:
-            tells = self._bound is not None
-            return Active(ctx, self._shared, group, tells=tells, partners=mine, index=learner.index)
-        askers = mixing.targets(partners)[learner.index]
-        return Passive(ctx, self._shared, group, watching=watching, askers=askers)
+        partners = mixing.bipartite_partners(self._strategy.graph, replica_group.count)
+        own_partners = partners[replica_group.index]
+        if own_partners:
+            notify = self._step_limit is not None
+            return ActiveAverager(
+                ctx, self._shared, group, notify=notify, partners=own_partners, index=replica_group.index
+            )
+        requesters = mixing.out_neighbors(partners)[replica_group.index]
+        return PassiveAverager(ctx, self._shared, group, liveness_group=liveness_group, requesters=requesters)
 
     def step(self, batches: Batches) -> StepResult:
-        if self._side is not None:
-            self._side.allow(self._strategy.averages_per_step or inf)
-        batch = self._learner.share_of(on_device(batches.take(), self._ctx.device))
-        loss = backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
-        self._learner.sum(self._buckets.flats)
-        if self._learner.leads:
-            self._keep_pace()
-            with self._shared.held() as flat:
+        if self._averager is not None:
+            self._averager.allow(self._strategy.averages_per_step or inf)
+        batch = self._replica_group.reweight_batch(batch_to_device(batches.take(), self._ctx.device))
+        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        self._replica_group.all_reduce(self._buckets.flat_buffers)
+        if self._replica_group.is_leader:
+            self._enforce_step_limit()
+            with self._shared.locked() as flat:
                 self._update.apply()
-                copy(self._read, flat)
-        self._learner.hand_out([self._read])
+                copy_or_charge(self._snapshot, flat)
+        self._replica_group.broadcast([self._snapshot])
         return StepResult(None if self._ctx.meta else loss.item(), batch.num_samples)
 
-    def _keep_pace(self) -> None:
-        """At most `steps_per_average` gradients without an average, while there is somebody to average with."""
-        if self._bound is None or self._side is None:
+    def _enforce_step_limit(self) -> None:
+        """Block after `steps_per_average` gradients without an average, unless no partner is left."""
+        if self._step_limit is None or self._averager is None:
             return
-        self._look()
-        while self._bound is not None and self._since >= self._bound:
-            self._take(self._side.averaged.get())
-        self._since += 1
+        self._poll_averages()
+        while self._step_limit is not None and self._steps_since_average >= self._step_limit:
+            self._on_average(self._averager.averaged.get())
+        self._steps_since_average += 1
 
-    def _look(self) -> None:
-        """Note what has been averaged meanwhile."""
-        while self._side is not None and self._bound is not None and self._side.averaged.ready():
-            self._take(self._side.averaged.get())
+    def _poll_averages(self) -> None:
+        """Process the notifications of completed averages without blocking."""
+        while self._averager is not None and self._step_limit is not None and self._averager.averaged.ready():
+            self._on_average(self._averager.averaged.get())
 
-    def _take(self, item: str | None) -> None:
-        self._since = 0
-        if item == ALONE:
-            self._bound = None
+    def _on_average(self, item: str | None) -> None:
+        self._steps_since_average = 0
+        if item == NO_PARTNERS:
+            self._step_limit = None
 
     def pause(self) -> None:
-        """Others may wait for an average with this learner: then its lane goes on without a limit."""
-        if self._side is not None and self._bound is not None:
-            self._side.allow(inf)
+        """Lift the limit on exchanges, because other workers may be waiting to average with this one."""
+        if self._averager is not None and self._step_limit is not None:
+            self._averager.allow(inf)
 
-    def _come_together(self) -> tuple[int, ...]:
-        """Wait until no exchange is under way anywhere, and none begins; the learners that are there."""
-        leaders, device = self._learner.leaders, self._ctx.device
-        if self._side is None or leaders is None:
+    def _quiesce(self) -> tuple[int, ...]:
+        """Wait until no exchange is in flight or can start. Return the surviving replica groups."""
+        leaders, device = self._replica_group.leaders, self._ctx.device
+        if self._averager is None or leaders is None:
             return (0,)
         if self._strategy.steps_per_average is not None:
             self.pause()
-            survivors(leaders, device)
-        self._side.pause()
-        there = survivors(leaders, device)
-        self._look()
-        return there
+            find_survivors(leaders, device)
+        self._averager.pause()
+        alive = find_survivors(leaders, device)
+        self._poll_averages()
+        return alive
 
     def state_dict(self) -> dict[str, Any]:
-        self._come_together()
-        # All leave at one moment, or the time in which some wait for others would be lost to who goes on from here.
-        self._members.together(lambda: dist.barrier(group=self._members.group))
+        self._quiesce()
+        # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
+        self._members.run_with_retry(lambda: dist.barrier(group=self._members.group))
         return {
             "model": self.model.state_dict(),
             "shared": self._shared.flat,
             "update": self._update.state_dict(),
-            "exchanges": self._side.count if self._side else 0,
-            "since": self._since,
+            "exchanges": self._averager.count if self._averager else 0,
+            "since": self._steps_since_average,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
         self._shared.flat.copy_(state["shared"])
         self._update.load_state_dict(state["update"])
-        self._since = state["since"]
-        if self._side is not None:
-            self._side.count = state["exchanges"]
+        self._steps_since_average = state["since"]
+        if self._averager is not None:
+            self._averager.count = state["exchanges"]
 
     def finish(self) -> None:
-        """The answer: the mean of the models of all learners that are there."""
-        there = self._come_together()
-        tensors = [self._read, *buffers_of(self.model)]
-        with self._shared.held() as flat:
-            copy(self._read, flat)
-            if self._learner.leaders is not None:
-                mean(tensors, self._learner.leaders, there)
+        """Replace the model with the mean over all surviving replica groups."""
+        alive = self._quiesce()
+        tensors = [self._snapshot, *float_buffers(self.model)]
+        with self._shared.locked() as flat:
+            copy_or_charge(self._snapshot, flat)
+            if self._replica_group.leaders is not None:
+                average_over_survivors(tensors, self._replica_group.leaders, alive)
                 if not self._ctx.meta:
-                    self._ctx.trace.count("consensus_distance", distance([flat], [self._read]))
-            self._learner.hand_out(tensors)
+                    self._ctx.trace.count("consensus_distance", l2_distance([flat], [self._snapshot]))
+            self._replica_group.broadcast(tensors)
 
     def close(self) -> None:
         self._buckets.close()
-        if self._side is not None:
-            self._side.stop()
+        if self._averager is not None:
+            self._averager.stop()

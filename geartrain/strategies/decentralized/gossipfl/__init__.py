@@ -7,17 +7,27 @@ from typing import Literal
 
 import torch
 
-from geartrain.common.seeding import stream_seed
+from geartrain.common.seeding import derive_seed
 from geartrain.distributed.averaging.model_average import FlatTensors
-from geartrain.distributed.averaging.replica_groups import average_all
+from geartrain.distributed.averaging.replica_groups import average_with_buffers
 from geartrain.distributed.compression.random_k import RandomK
-from geartrain.distributed.exchange.pipeline import shared_stream
+from geartrain.distributed.exchange.compressed_reduce import shared_generator
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.strategies.decentralized.gossipfl.peer_selection import Peers, swap
-from geartrain.training.authoring import Alone, Attachment, Context, Count, Equivalence, Loop, Needs, Share, Strategy
-from geartrain.training.core.buckets import trainable
+from geartrain.strategies.decentralized.gossipfl.peer_selection import PeerSelector, swap_with_peer
+from geartrain.training.authoring import (
+    Context,
+    Count,
+    Equivalence,
+    NoOpHooks,
+    Proportion,
+    Requirements,
+    StepHooks,
+    Strategy,
+    TrainingLoop,
+)
+from geartrain.training.core.buckets import trainable_parameters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +39,7 @@ class GossipFL(Strategy):
                    if the recent ones do not connect all workers
         x_i[m]  <- (x_i[m] + x_j[m]) / 2
         x_i     <- x_i - lr * g_i             with the task's optimizer, before or after the exchange
-        answer     the mean of all models, by one all-reduce at the end
+        result     the mean of all models, by one all-reduce at the end
 
     Differs from the paper: the time of an exchange is measured for all pairs at the start, and not given as a matrix; a
     share of the pairs is fast, and not those above a bandwidth; all workers compute the pairs themselves, without a
@@ -39,8 +49,8 @@ class GossipFL(Strategy):
         density: share of the model that is exchanged, in (0, 1]; 0.01 as in the paper.
         order: "adapt_then_combine": update, then exchange; "combine_then_adapt": gradients of the model before the
             exchange, applied after it, as in the paper's proof.
-        fast: share of the pairs that count as fast, in (0, 1]; 0.4 as in the authors' simulation. With 1 all pairs are
-            equal, and nothing is measured.
+        fast_fraction: fraction of the pairs that count as fast, in (0, 1]; 0.4 as in the authors' simulation. With 1
+            all pairs are equal, and nothing is measured.
         window: number of steps for which a pair counts as connected after it has met, 1 or more. The authors' code uses
             2, with which recent pairs connect all workers too rarely; 10 is chosen.
 
@@ -62,34 +72,34 @@ class GossipFL(Strategy):
     name = "gossipfl"
     paper = papers.GOSSIPFL
     effect = "gossip"
-    needs = Needs(attachable=True, timed=True)
+    requirements = Requirements(attachable=True, timing_dependent=True)
     on_resize = "own"
 
-    density: Share = 0.01
+    density: Proportion = 0.01
     order: Literal["adapt_then_combine", "combine_then_adapt"] = "adapt_then_combine"
-    fast_fraction: Share = 0.4
+    fast_fraction: Proportion = 0.4
     window: Count = 10
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return Alone() if ctx.num_workers == 1 else _GossipFL(self, ctx, loop)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return NoOpHooks() if ctx.num_workers == 1 else _GossipFLHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(GossipFL(density=1.0), "close", Synchronous(), num_workers=2, linear=True),
+            Equivalence(GossipFL(density=1.0), "close", Synchronous(), num_workers=2, needs_linear_optimizer=True),
             Equivalence(GossipFL(density=1.0, order="combine_then_adapt"), "equals", DPSGD(), num_workers=2),
         )
 
 
-class _GossipFL(Attachment):
+class _GossipFLHooks(StepHooks):
     saved = ("_step", "_peers")
 
-    def __init__(self, strategy: GossipFL, ctx: Context, loop: Loop) -> None:
+    def __init__(self, strategy: GossipFL, ctx: Context, loop: TrainingLoop) -> None:
         self._ctx, self._model = ctx, loop.model
         self._combines_first = strategy.order == "combine_then_adapt"
-        self._copy = FlatTensors(trainable(loop.model))
-        self._codec, self._shared = RandomK(density=strategy.density), shared_stream(ctx)
+        self._copy = FlatTensors(trainable_parameters(loop.model))
+        self._codec, self._shared_rng = RandomK(density=strategy.density), shared_generator(ctx)
         flats, density = self._copy.flats, strategy.density
-        self._peers = Peers.measured(ctx, flats, density, strategy.fast_fraction, window=strategy.window)
+        self._peers = PeerSelector.from_measurement(ctx, flats, density, strategy.fast_fraction, window=strategy.window)
         self._step = 0
 
     def before_step(self) -> None:
@@ -103,18 +113,18 @@ class _GossipFL(Attachment):
 
     @torch.no_grad()
     def _combine(self) -> None:
-        other = self._peers.of(self._ctx.rank, self._step)
-        if other is None:  # of an odd number of workers one has a break
+        partner = self._peers.partner_of(self._ctx.rank, self._step)
+        if partner is None:  # with an odd number of workers, one has no partner
             return
-        self._shared.manual_seed(stream_seed(self._ctx.seed, -1, f"places {self._step}"))
+        self._shared_rng.manual_seed(derive_seed(self._ctx.seed, -1, f"places {self._step}"))
         self._copy.pack_parameters()
         for flat in self._copy.flats:
-            mine, places = self._codec.pick(flat, self._shared)
-            flat.index_copy_(0, places, mine.add(swap(mine, other, self._ctx.workers)).mul_(0.5))
+            values, indices = self._codec.sample(flat, self._shared_rng)
+            flat.index_copy_(0, indices, values.add(swap_with_peer(values, partner, self._ctx.workers)).mul_(0.5))
         self._copy.unpack_parameters()
 
     def finish(self) -> None:
-        """The answer: the mean of all models."""
+        """Replace the model with the mean of all models."""
         self._copy.pack_parameters()
-        average_all(self._copy.flats, self._model, self._ctx.workers)
+        average_with_buffers(self._copy.flats, self._model, self._ctx.workers)
         self._copy.unpack_parameters()

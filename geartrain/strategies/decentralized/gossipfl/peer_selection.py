@@ -1,14 +1,14 @@
-"""Who averages with whom on uneven wires: one other worker a step, over a fast wire, and in time with all.
+"""Peer selection for GossipFL: pair workers over fast links while keeping all of them connected.
 
     recent   = pairs that met in the last `window` steps; all of them at the start
     allowed  = fast pairs, if recent ones connect all workers;  else those that are not recent
-    pairs    = a random perfect matching among the allowed ones; who is left over is matched with anyone
+    pairs    = a random perfect matching among the allowed ones; unmatched workers are paired at random
 
-Each matching is symmetric and doubly stochastic as a mixing matrix. Nothing here depends on numbers that are trained:
-every worker comes to the same pairs from (fast pairs, seed, step) and the steps in which pairs have met.
+Each matching gives a symmetric, doubly stochastic mixing matrix. The selection does not depend on the weights: every
+worker derives the same pairs from the fast pairs, the seed, the step and the pairing history.
 
-Source: the gossip matrix of SAPS-PSGD (arXiv 2002.09692), by the authors' code. Its threshold of time counts the step
-that is being taken, too, so it is `window` + 1; and it draws weights of pairs to get a random matching.
+Source: the gossip matrix of SAPS-PSGD (arXiv 2002.09692), following the authors' code. Its time threshold includes the
+current step, so it equals `window` + 1. It randomizes the matching by drawing edge weights.
 """
 
 from __future__ import annotations
@@ -23,134 +23,143 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.torch_compat import all_gather_single
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.perf.cluster.round_robin import Pairs as Pairs
-from geartrain.perf.cluster.round_robin import rounds
+from geartrain.perf.cluster.round_robin import round_robin_pairs
 from geartrain.training.core.context import Context
 
-Matrix = np.ndarray[Any, np.dtype[np.float64]]
-Choice = np.ndarray[Any, np.dtype[np.bool_]]
+PairTimes = np.ndarray[Any, np.dtype[np.float64]]
+PairMask = np.ndarray[Any, np.dtype[np.bool_]]
 
-_PEERS, _REPEATS = 4, 3
-_ALIKE = 1.1
-"""Times within a tenth of each other are the same (chosen)."""
+_RNG_STREAM, _REPEATS = 4, 3
+_TIME_TOLERANCE = 1.1
+"""Exchange times within 10 % of each other count as equal (our choice)."""
 
 
-def fast_pairs(times: Matrix, share: float) -> Choice:
-    """The given share of all pairs, those that take the least time; also those that take hardly longer.
+def fast_pairs(times: PairTimes, fast_fraction: float) -> PairMask:
+    """Return a `(W, W)` boolean mask of the fastest pairs, including those up to 10 % slower.
 
     Args:
-        times: seconds of an exchange between two workers, symmetric.
+        times: Symmetric `(W, W)` matrix of exchange times in seconds.
+        fast_fraction: Fraction of the pairs to select.
     """
     others = times[~np.eye(len(times), dtype=bool)]
-    fast: Choice = times <= _ALIKE * np.quantile(others, share)
+    fast: PairMask = times <= _TIME_TOLERANCE * np.quantile(others, fast_fraction)
     return fast
 
 
-class Peers:
-    """The pairs of one step after another.
+class PeerSelector:
+    """Selects the pairs of workers that average in each step.
 
     Args:
-        fast: which pairs have a fast wire, symmetric.
-        window: steps for which a meeting is recent.
-        seed: of the draws.
+        fast: Symmetric `(W, W)` mask of the pairs with a fast link.
+        window: Number of steps for which a pairing counts as recent.
+        seed: Seed of the random matchings.
 
     Attributes:
-        met: the last step in which two workers were a pair.
+        last_paired: `(W, W)` matrix of the last step in which two workers were paired.
 
     Example:
-        >>> sorted(map(len, Peers(np.ones((4, 4), dtype=bool), window=10, seed=0).pairs(0)))
+        >>> sorted(map(len, PeerSelector(np.ones((4, 4), dtype=bool), window=10, seed=0).pairs(0)))
         [2, 2]
     """
 
-    def __init__(self, fast: Choice, *, window: int, seed: int) -> None:
+    def __init__(self, fast: PairMask, *, window: int, seed: int) -> None:
         self._fast, self._window, self._seed = fast, window, seed
-        self.met = np.zeros(fast.shape, dtype=np.int64)
+        self.last_paired = np.zeros(fast.shape, dtype=np.int64)
 
     @classmethod
-    def measured(cls, ctx: Context, flats: Sequence[Tensor], density: float, share: float, *, window: int) -> Peers:
-        """With a share of the pairs as fast ones, by exchanges of a part of the largest tensor; 1: all, unmeasured."""
+    def from_measurement(
+        cls, ctx: Context, flats: Sequence[Tensor], density: float, fast_fraction: float, *, window: int
+    ) -> PeerSelector:
+        """Create a selector by timing exchanges of a part of the largest tensor.
+
+        If `fast_fraction` is 1, all pairs count as fast and nothing is measured.
+        """
         largest = max(flats, key=lambda flat: flat.nbytes)
         probe = largest[: max(1, int(density * largest.numel()))]
-        every = np.ones((ctx.num_workers, ctx.num_workers), dtype=bool)
-        fast = fast_pairs(exchange_times(ctx, probe), share) if share < 1 else every
+        all_pairs = np.ones((ctx.num_workers, ctx.num_workers), dtype=bool)
+        fast = fast_pairs(measure_exchange_times(ctx, probe), fast_fraction) if fast_fraction < 1 else all_pairs
         return cls(fast, window=window, seed=ctx.seed)
 
     def pairs(self, step: int) -> Pairs:
-        """The pairs of a step, which have met then; ask once for each."""
-        recent = self.met >= step - self._window
-        found = _matched(self._fast.tobytes(), recent.tobytes(), len(self.met), self._seed, step)
-        for i, j in found:
-            self.met[i, j] = self.met[j, i] = step
-        return found
+        """Return the pairs of `step` and record them in the history. Call it once per step."""
+        recent = self.last_paired >= step - self._window
+        matching = _random_matching(self._fast.tobytes(), recent.tobytes(), len(self.last_paired), self._seed, step)
+        for i, j in matching:
+            self.last_paired[i, j] = self.last_paired[j, i] = step
+        return matching
 
-    def of(self, worker: int, step: int) -> int | None:
-        """The one that a worker is paired with in a step; None for who is left over of an odd number."""
+    def partner_of(self, worker: int, step: int) -> int | None:
+        """Return the partner of `worker` in `step`, or None if it is the odd one out."""
         return next((i + j - worker for i, j in self.pairs(step) if worker in (i, j)), None)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"fast": torch.from_numpy(self._fast), "met": torch.from_numpy(self.met)}
+        return {"fast": torch.from_numpy(self._fast), "met": torch.from_numpy(self.last_paired)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on with the same pairs; with another number of workers they begin anew, on the wires of today."""
-        if len(state["met"]) == len(self.met):
-            self._fast, self.met = state["fast"].numpy().copy(), state["met"].numpy().copy()
+        """Restore the history. If the world size has changed, restart with the newly measured links."""
+        if len(state["met"]) == len(self.last_paired):
+            self._fast, self.last_paired = state["fast"].numpy().copy(), state["met"].numpy().copy()
 
 
 @lru_cache(maxsize=64)  # simulated workers share a process, and all ask for the same pairs
-def _matched(fast: bytes, recent: bytes, size: int, seed: int, step: int) -> Pairs:
+def _random_matching(fast: bytes, recent: bytes, size: int, seed: int, step: int) -> Pairs:
     import networkx  # takes half a second
 
     met = np.frombuffer(recent, dtype=bool).reshape(size, size)
-    allowed = np.frombuffer(fast, dtype=bool).reshape(size, size) if _connected(met) else ~met
-    draws = np.random.default_rng([_PEERS, seed, step])
-    order = draws.permutation(size)  # of several largest matchings, the order of the workers decides which is found
+    allowed = np.frombuffer(fast, dtype=bool).reshape(size, size) if _is_connected(met) else ~met
+    rng = np.random.default_rng([_RNG_STREAM, seed, step])
+    order = rng.permutation(size)  # of several largest matchings, the order of the workers decides which is found
     graph = networkx.from_numpy_array(np.triu(allowed[np.ix_(order, order)], 1))
-    found = _named(networkx.max_weight_matching(graph, maxcardinality=True), order.tolist())
-    left = draws.permutation(sorted(set(range(size)) - {worker for pair in found for worker in pair})).tolist()
-    return (*found, *_named(zip(left[0 : len(left) - 1 : 2], left[1::2], strict=True), range(size)))
+    matching = _to_worker_pairs(networkx.max_weight_matching(graph, maxcardinality=True), order.tolist())
+    unmatched = rng.permutation(sorted(set(range(size)) - {worker for pair in matching for worker in pair})).tolist()
+    return (
+        *matching,
+        *_to_worker_pairs(zip(unmatched[0 : len(unmatched) - 1 : 2], unmatched[1::2], strict=True), range(size)),
+    )
 
 
-def _connected(pairs: Choice) -> bool:
-    """Whether every worker is reached from the first one."""
+def _is_connected(pairs: PairMask) -> bool:
+    """Return whether every worker is reachable from the first one."""
     reached = pairs[0]
     while (more := reached | pairs[reached].any(0)).sum() > reached.sum():
         reached = more
     return bool(more.all())
 
 
-def _named(places: Iterator[tuple[int, int]] | set[tuple[int, int]], workers: Sequence[int]) -> Pairs:
-    """Pairs of places as pairs of workers, in order."""
-    return tuple(sorted((min(workers[i], workers[j]), max(workers[i], workers[j])) for i, j in places))
+def _to_worker_pairs(index_pairs: Iterator[tuple[int, int]] | set[tuple[int, int]], workers: Sequence[int]) -> Pairs:
+    """Convert pairs of indices into `workers` to sorted pairs of ranks."""
+    return tuple(sorted((min(workers[i], workers[j]), max(workers[i], workers[j])) for i, j in index_pairs))
 
 
-def exchange_times(ctx: Context, probe: Tensor) -> Matrix:
-    """Seconds that workers take to exchange tensors like `probe`, two by two, measured; the same on all workers."""
-    mine = torch.zeros(ctx.num_workers, dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
-    for pairs in rounds(ctx.num_workers):
+def measure_exchange_times(ctx: Context, probe: Tensor) -> PairTimes:
+    """Return the `(W, W)` seconds that pairs take to swap `probe`. All workers get the same matrix."""
+    local = torch.zeros(ctx.num_workers, dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
+    for pairs in round_robin_pairs(ctx.num_workers):
         for pair in pairs:
             if ctx.rank in pair:
-                other = sum(pair) - ctx.rank
-                # The first one also waits until the other worker has come.
-                mine[other] = min([_exchange_time(ctx, probe, other) for _ in range(_REPEATS)])
-    everybody = mine.new_empty(ctx.num_workers * len(mine))
-    all_gather_single(everybody, mine, group=ctx.workers)
-    times = everybody.cpu().numpy().reshape(len(mine), -1)
-    slower: Matrix = np.maximum(times, times.T)
+                peer = sum(pair) - ctx.rank
+                # Take the minimum, because the first exchange includes waiting for the peer.
+                local[peer] = min([_exchange_time(ctx, probe, peer) for _ in range(_REPEATS)])
+    gathered = local.new_empty(ctx.num_workers * len(local))
+    all_gather_single(gathered, local, group=ctx.workers)
+    times = gathered.cpu().numpy().reshape(len(local), -1)
+    slower: PairTimes = np.maximum(times, times.T)
     return slower
 
 
-def _exchange_time(ctx: Context, probe: Tensor, other: int) -> float:
+def _exchange_time(ctx: Context, probe: Tensor, peer: int) -> float:
     begin = ctx.clock.now()
-    swap(probe, other, ctx.workers)
+    swap_with_peer(probe, peer, ctx.workers)
     return ctx.clock.now() - begin
 
 
-def swap(mine: Tensor, other: int, group: dist.ProcessGroup) -> Tensor:
-    """Send a tensor to a group rank, and get its own, of the same shape."""
-    theirs = torch.empty_like(mine)
-    if group.rank() < other:  # the two messages meet in one order, whichever worker comes first
-        wait_all([*post_send(mine, other, group), *post_recv(theirs, other, group)])
+def swap_with_peer(local: Tensor, peer: int, group: dist.ProcessGroup) -> Tensor:
+    """Send `local` to the group rank `peer` and return its tensor, which has the same shape."""
+    received = torch.empty_like(local)
+    if group.rank() < peer:  # both sides post the two messages in the same order
+        wait_all([*post_send(local, peer, group), *post_recv(received, peer, group)])
     else:
-        wait_all([*post_recv(theirs, other, group), *post_send(mine, other, group)])
-    return theirs
+        wait_all([*post_recv(received, peer, group), *post_send(local, peer, group)])
+    return received

@@ -1,4 +1,4 @@
-"""PCASGD: models are averaged with neighbours', and of those that are late it is predicted what they are by now."""
+"""PC-ASGD: gossip that predicts the current value of stale neighbour models, or leaves them out."""
 
 from __future__ import annotations
 
@@ -11,54 +11,54 @@ from torch import Tensor, nn
 
 from geartrain.distributed.averaging import mixing
 from geartrain.distributed.averaging.flat_model import FlatModel
-from geartrain.distributed.averaging.replica_groups import average_all
+from geartrain.distributed.averaging.replica_groups import average_with_buffers
 from geartrain.strategies import papers
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.strategies.decentralized.pc_asgd.stale_models import LateModels, Neighbour
+from geartrain.strategies.decentralized.pc_asgd.stale_models import NeighbourModel, StaleModelExchange
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     Context,
     Equivalence,
-    Loop,
-    Needs,
+    NoOpHooks,
     Range,
+    Requirements,
+    StepHooks,
     Strategy,
     StrategyError,
+    TrainingLoop,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class PCASGD(Strategy):
-    """Workers average models with neighbours; late ones are predicted (P), left out (C), or both are blended.
+    """Workers average models with neighbours; stale ones are predicted (P), left out (C), or both.
 
-        x_k'  = x_k + age * u_k - compensation / lr * u_k^2 * (how far x_i has come since)        what k is by now
-        P     = mean of x_i, of neighbours' models that are there in time, and of x_k' of late ones
-        C     = mean of x_i, and of neighbours' models that are there in time
+        x_k'  = x_k + age * u_k - compensation / lr * u_k^2 * (drift of x_i since then)       predicted model of k
+        P     = mean of x_i, the up-to-date neighbour models, and x_k' for the stale ones
+        C     = mean of x_i and the up-to-date neighbour models
         x_i  <- theta * P + (1 - theta) * C - lr * g_i(x_i)
 
-    x_k and u_k are the latest model that has come from k, `age` steps old, and how that step changed it; with plain SGD
-    u_k is -lr * g_k, and the third term the compensation of DC-ASGD.
+    x_k is the latest model received from k, `age` steps old, and u_k is the update of that step. With plain SGD, u_k is
+    -lr * g_k and the third term is the delay compensation of DC-ASGD.
 
-    Differs from the paper, whose formulas were not readable and are reconstructed: u_k stands in for the gradient, so
-    that momentum and Adam are predicted too, and a late neighbour of whom nothing has come yet is left out.
+    Differs from the paper, whose formulas were not readable and are reconstructed: u_k replaces the gradient, so that
+    momentum and Adam are predicted too; a neighbour is left out until its first model arrives.
 
     Args:
-        graph: whom a worker averages with: "ring", "exponential" or "uniform", as for `dpsgd`.
-        delay: how old models from other machines are when they are used, in steps, 0 or more; those from the same
-            machine are never late. None: each worker finds out what comes when, up to 16 steps, and waits for what is
-            older.
-        theta: share of P, 0 to 1. None: in each step P or C, whichever leads more along the worker's own gradient.
-        compensation: how much predicted steps turn as models move, 0 or more. None: nothing is predicted, late models
-            are averaged as they came: asynchronous D-PSGD.
+        graph: the neighbour graph: "ring", "exponential" or "uniform", as for `dpsgd`.
+        delay: age in steps at which models from other machines are used, 0 or more; models from the same machine are
+            never stale. None: each worker adapts the delays to arrival times, up to 16 steps, and waits beyond that.
+        theta: weight of P, 0 to 1. None: each step takes P or C, whichever agrees more with the worker's own descent
+            direction.
+        compensation: strength of the delay compensation, 0 or more. None: no prediction; stale models are averaged as
+            received, which is asynchronous D-PSGD.
 
-    Costs, per step and neighbour, for S bytes of a model: S, and as much again for changes of models that may be late,
-    unless theta is 0 or compensation none. Nothing of it is waited for but what is later than expected. Memory: two
-    copies of the model for each neighbour and step of delay.
+    Costs, per step and neighbour, for a model of S bytes: S, plus S for the update of a model that may be stale, unless
+    theta is 0 or compensation is none. Workers wait only for messages that arrive later than expected. Memory: two
+    copies of the model per neighbour and step of delay.
 
-    Use it where wires have long latencies but carry a model or two in each step, and gradients have little noise: a
-    prediction multiplies it by the delay. Not for slow wires: take `local_sgd` or `adpsgd`. With given delays runs
-    repeat themselves; with those found out they depend on time. After the last step all models are averaged. All
+    Use it if links have high latency but enough bandwidth for one or two models per step, and gradients have little
+    noise, which prediction multiplies by the delay. For low bandwidth, use `local_sgd` or `adpsgd`. Runs are
+    reproducible with a fixed delay, and depend on timing otherwise. After the last step all models are averaged. All
     workers must take the same number of steps.
 
     Example:
@@ -69,7 +69,7 @@ class PCASGD(Strategy):
     name = "pc_asgd"
     paper = papers.PC_ASGD
     effect = "gossip"
-    needs = Needs(attachable=True)
+    requirements = Requirements(attachable=True)
     on_resize = "own"
 
     graph: Literal["ring", "exponential", "uniform"] = "ring"
@@ -77,8 +77,8 @@ class PCASGD(Strategy):
     theta: Annotated[float, Range(0, 1)] | None = None
     compensation: float | None = 0.1
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return _PCASGD(self, ctx, loop) if ctx.num_workers > 1 else Alone()
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return _PCASGDHooks(self, ctx, loop) if ctx.num_workers > 1 else NoOpHooks()
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -87,39 +87,39 @@ class PCASGD(Strategy):
         )
 
 
-class _PCASGD(Attachment):
+class _PCASGDHooks(StepHooks):
     saved = ("_models",)
 
-    def __init__(self, strategy: PCASGD, ctx: Context, loop: Loop) -> None:
+    def __init__(self, strategy: PCASGD, ctx: Context, loop: TrainingLoop) -> None:
         self._theta, self._compensation = strategy.theta, strategy.compensation
         self._ctx, self._loop = ctx, loop
         self._flat = FlatModel(loop.model, loop.optimizer)
-        received = mixing.sources(strategy.graph, ctx.num_workers)
-        self._models = LateModels(
+        received = mixing.in_neighbors(strategy.graph, ctx.num_workers)
+        self._models = StaleModelExchange(
             ctx,
             received[ctx.rank],
-            mixing.targets(received)[ctx.rank],
-            None if strategy.delay is None else _ages(ctx, strategy.delay),
-            changes=strategy.theta != 0 and strategy.compensation is not None,
+            mixing.out_neighbors(received)[ctx.rank],
+            None if strategy.delay is None else _delays_by_rank(ctx, strategy.delay),
+            send_changes=strategy.theta != 0 and strategy.compensation is not None,
         )
-        self._now: list[Tensor] = []  # the model as the step began; none between steps
+        self._start_model: list[Tensor] = []  # the model as the step began; none between steps
         self._mixed: list[Tensor] = []
 
     @property
-    def hears_arrivals(self) -> bool:
+    def needs_grad_hooks(self) -> bool:
         return False  # a task says when a step begins
 
-    def step_begins(self) -> None:
-        if not self._now:
-            self._now = self._flat.values()
-            self._models.begin(self._now)
+    def before_forward(self) -> None:
+        if not self._start_model:
+            self._start_model = self._flat.values()
+            self._models.begin(self._start_model)
 
-    def arrived(self, parameter: nn.Parameter, *, last: bool) -> None:
-        self.step_begins()
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        self.before_forward()
 
-    def gradients_ready(self) -> None:
-        self.step_begins()
-        weight = self._loop.share() * self._ctx.num_workers
+    def after_backward(self) -> None:
+        self.before_forward()
+        weight = self._loop.batch_weight() * self._ctx.num_workers
         if weight != 1:
             for parameter in self._loop.model.parameters():
                 if parameter.grad is not None:
@@ -127,53 +127,58 @@ class _PCASGD(Attachment):
 
     @torch.no_grad()
     def before_step(self) -> None:
-        """The model becomes the blend, to which the optimizer then adds its step."""
-        self.step_begins()  # with a closure the backward comes later
+        """Replace the model with the mixed model, to which the optimizer then applies its step."""
+        self.before_forward()  # with a closure the backward comes later
         neighbours = self._models.take()
-        mixed = _mean(self._now, [one.model for one in neighbours if not one.age])
-        if self._theta != 0 and any(one.age for one in neighbours):
-            predicted = _mean(self._now, [self._predicted(one) for one in neighbours])
+        mixed = _mean(self._start_model, [neighbour.model for neighbour in neighbours if not neighbour.age])
+        if self._theta != 0 and any(neighbour.age for neighbour in neighbours):
+            predicted = _mean(self._start_model, [self._predict_neighbour(neighbour) for neighbour in neighbours])
             mixed = self._blend(predicted, mixed)
-        self._flat.put(mixed)
+        self._flat.set_parameters(mixed)
         self._mixed = mixed
 
-    def _predicted(self, one: Neighbour) -> list[Tensor]:
-        if not one.age or self._compensation is None:
-            return one.model
-        parts = zip(one.model, one.change, one.moved, self._flat.rates(), strict=True)
-        return [predict(x, u, moved, one.age, self._compensation / lr if lr else 0.0) for x, u, moved, lr in parts]
+    def _predict_neighbour(self, neighbour: NeighbourModel) -> list[Tensor]:
+        if not neighbour.age or self._compensation is None:
+            return neighbour.model
+        parts = zip(neighbour.model, neighbour.change, neighbour.drift, self._flat.learning_rates(), strict=True)
+        return [
+            predict_model(x, u, moved, neighbour.age, self._compensation / lr if lr else 0.0)
+            for x, u, moved, lr in parts
+        ]
 
     def _blend(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
         pairs = zip(predicted, clipped, strict=True)
         if self._theta is not None:
             return [torch.lerp(c, p, self._theta) for p, c in pairs]
-        better = self._downhill(predicted) >= self._downhill(clipped)
-        return [torch.where(better.to(p.device), p, c) for p, c in pairs]
+        use_predicted = self._descent_alignment(predicted) >= self._descent_alignment(clipped)
+        return [torch.where(use_predicted.to(p.device), p, c) for p, c in pairs]
 
-    def _downhill(self, candidate: list[Tensor]) -> Tensor:
-        """How much of the way to a candidate, with this worker's own step, goes against its gradient."""
-        along, length = (torch.zeros((), device=self._ctx.device) for _ in range(2))
-        for x, now, g, lr in zip(candidate, self._now, self._flat.gradients(), self._flat.rates(), strict=True):
-            way = x - now - lr * g
-            along = along - (way * g).sum().to(along)
-            length = length + way.square().sum().to(length)
-        return along / length.sqrt().clamp(min=1e-30)
+    def _descent_alignment(self, candidate: list[Tensor]) -> Tensor:
+        """Project the negative gradient on the unit direction towards `candidate` plus the local step."""
+        dot, squared_norm = (torch.zeros((), device=self._ctx.device) for _ in range(2))
+        for x, now, g, lr in zip(
+            candidate, self._start_model, self._flat.gradients(), self._flat.learning_rates(), strict=True
+        ):
+            direction = x - now - lr * g
+            dot = dot - (direction * g).sum().to(dot)
+            squared_norm = squared_norm + direction.square().sum().to(squared_norm)
+        return dot / squared_norm.sqrt().clamp(min=1e-30)
 
     @torch.no_grad()
     def after_step(self) -> None:
         self._models.end([x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)])
-        self._now, self._mixed = [], []
+        self._start_model, self._mixed = [], []
 
     def finish(self) -> None:
-        """The answer: the mean of all models."""
+        """Replace the model with the mean of all models."""
         self._models.drain()
         flats = self._flat.values()
-        average_all(flats, self._loop.model, self._models.group)
-        self._flat.put(flats)
+        average_with_buffers(flats, self._loop.model, self._models.group)
+        self._flat.set_parameters(flats)
 
 
-def _ages(ctx: Context, delay: int) -> list[int]:
-    """Of models from each worker: those on other machines are late."""
+def _delays_by_rank(ctx: Context, delay: int) -> list[int]:
+    """Return the delay in steps for each worker: 0 on this machine, otherwise `delay`."""
     nodes = ctx.nodes[: ctx.num_workers]
     if delay and len(set(nodes)) == 1:
         raise StrategyError(
@@ -183,17 +188,17 @@ def _ages(ctx: Context, delay: int) -> list[int]:
     return [0 if node == nodes[ctx.rank] else delay for node in nodes]
 
 
-def predict(model: Tensor, change: Tensor, moved: Tensor, age: int, turn: float) -> Tensor:
-    """x + age * u - turn * u^2 * moved: a model `age` steps after it was changed by u."""
-    return model + age * change - turn * change.square() * moved
+def predict_model(model: Tensor, change: Tensor, moved: Tensor, age: int, compensation: float) -> Tensor:
+    """Extrapolate a model by `age` steps: model + age * change - compensation * change^2 * moved."""
+    return model + age * change - compensation * change.square() * moved
 
 
-def _mean(mine: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:
-    """With equal weights, in the order of D-PSGD's sum."""
-    weight, found = 1 / (len(others) + 1), []
-    for flat, *rest in zip(mine, *others, strict=True):
+def _mean(local: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:
+    """Return the unweighted mean of the models, summed in the same order as in D-PSGD."""
+    weight, means = 1 / (len(others) + 1), []
+    for flat, *rest in zip(local, *others, strict=True):
         total = flat * weight
         for other in rest:
             total.add_(other, alpha=weight)
-        found.append(total)
-    return found
+        means.append(total)
+    return means

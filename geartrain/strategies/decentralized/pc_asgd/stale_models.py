@@ -1,12 +1,12 @@
-"""`LateModels`: models of neighbours that are used when they come, and not waited for.
+"""Non-blocking exchange of models with neighbours, which use them some steps later.
 
-    begin    this worker's model of the step sets out to its neighbours, and theirs to it
-    take     of each neighbour the model that is `age` steps old, which is there by then
-    end      how the step has changed the model follows, for receivers that predict what has become of it since
+    begin    start sending this step's model to the neighbours, and receiving theirs
+    take     get each neighbour's model from `age` steps ago, which should have arrived
+    end      send this step's update, for receivers that predict the current model
 
-A neighbour's age is given, or found out: a worker that had to wait for a neighbour expects its models so many steps
-later from then on, and now and then one step earlier again. Every message is received, in order, by a step that follows
-from steps alone, so the state can be saved in mid-flight, and given ages make the same run everywhere.
+A neighbour's delay (`age`) is fixed or adaptive. An adaptive delay grows by the number of steps that the worker had to
+wait, and periodically shrinks by one. Every message is received in order, at a step that follows from step counts
+alone. The state can therefore be saved with messages in flight, and fixed delays give the same run on every engine.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.messages import post_exchange, wait_all
+from geartrain.distributed.collectives.p2p import post_exchange, wait_all
 from geartrain.training.core.context import Context
 
-LATEST = 16
-"""Steps, of ages that are found out: for what is older a worker waits (chosen)."""
+MAX_DELAY = 16
+"""Upper limit of an adaptive delay, in steps (our choice). Beyond it, the worker waits."""
 
-_NOTICED, _RETRY = 0.1, 50  # of a step's time, that is waiting; steps until an earlier model is tried (chosen)
+_STALL_FRACTION, _RETRY_INTERVAL = 0.1, 50  # fraction of a step; steps until a shorter delay is tried (both chosen)
 
 Flats = list[Tensor]
 
 
 @dataclass(eq=False)
-class _Step:
-    """What a neighbour sends in one of its steps: its model as the step begins, and how the step changes it."""
+class _StepMessages:
+    """A neighbour's messages for one step: its model at the start, and the step's update."""
 
     model: Flats
     change: Flats = field(default_factory=list)
@@ -48,36 +48,38 @@ class _Step:
 
 
 @dataclass(frozen=True, eq=False)
-class Neighbour:
-    """A neighbour's model, as it is there.
+class NeighbourModel:
+    """A possibly stale model received from a neighbour.
 
     Attributes:
-        age: steps since it was sent; 0: it is of this step.
-        model: flat tensors.
-        change: by the step that it was sent in; empty where that is not sent.
-        moved: sum over the steps since of how far this worker's own model had come from where it was then.
+        age: Steps since it was sent; 0 for the current step.
+        model: The parameters as flat tensors.
+        change: The update of the step in which it was sent; empty if updates are not sent.
+        drift: Sum, over the steps since then, of the local model's displacement from its value at that time.
     """
 
     age: int
     model: Flats
     change: Flats
-    moved: Flats
+    drift: Flats
 
 
-class _Link:
-    """Messages to and from one other worker.
+class _PeerChannel:
+    """Queues the messages to and from one other worker.
 
     Attributes:
-        age: of the models that are taken from it.
+        age: Delay in steps with which the peer's models are used.
     """
 
-    def __init__(self, group: dist.ProcessGroup, peer: int, age: int, *, sends: bool, receives: bool, changes: bool):
+    def __init__(
+        self, group: dist.ProcessGroup, peer: int, age: int, *, sends: bool, receives: bool, send_changes: bool
+    ):
         self._group, self._peer, self.age = group, peer, age
-        self._sends, self.receives, self._changes = sends, receives, changes
-        self.steps: deque[_Step] = deque()
+        self._sends, self.receives, self._changes = sends, receives, send_changes
+        self.steps: deque[_StepMessages] = deque()
 
     def begin(self, model: Flats) -> None:
-        step = _Step([])
+        step = _StepMessages([])
         step.model = self._exchange(model, step)
         self.steps.append(step)
 
@@ -85,13 +87,13 @@ class _Link:
         if self._changes:
             self.steps[-1].change = self._exchange(change, self.steps[-1])
 
-    def _exchange(self, mine: Flats, step: _Step) -> Flats:
-        theirs = [torch.empty_like(flat) for flat in mine] if self.receives else []
-        sent = mine if self._sends else []
-        step.works += post_exchange([(t, self._peer) for t in theirs], [(t, self._peer) for t in sent], self._group)
-        return theirs
+    def _exchange(self, local: Flats, step: _StepMessages) -> Flats:
+        received = [torch.empty_like(flat) for flat in local] if self.receives else []
+        sent = local if self._sends else []
+        step.works += post_exchange([(t, self._peer) for t in received], [(t, self._peer) for t in sent], self._group)
+        return received
 
-    def take(self) -> _Step | None:
+    def take(self) -> _StepMessages | None:
         """Wait for the messages of the step that is `age` steps back; None while there was no such step."""
         while len(self.steps) > self.age + 1:
             self.steps.popleft().wait()
@@ -103,14 +105,16 @@ class _Link:
         return oldest
 
 
-class LateModels:
-    """See the module. All workers make it at the same point, and take the same number of steps.
+class StaleModelExchange:
+    """Exchanges models with neighbours and delivers them after a delay.
+
+    All workers must construct it at the same point and take the same number of steps.
 
     Args:
-        ctx: of the rank.
-        sources, targets: workers that models come from and go to.
-        ages: of the models from and to each worker; None: found out.
-        changes: whether changes are sent too, where models may be late.
+        ctx: This rank's context.
+        sources, targets: Ranks to receive models from and send models to.
+        ages: Delay in steps for each rank, or None for adaptive delays.
+        send_changes: Whether to also send updates to peers whose delay can be nonzero.
     """
 
     def __init__(
@@ -120,103 +124,108 @@ class LateModels:
         targets: Sequence[int],
         ages: Sequence[int] | None,
         *,
-        changes: bool,
+        send_changes: bool,
     ) -> None:
-        self._ctx, self._measures = ctx, ages is None
+        self._ctx, self._adaptive = ctx, ages is None
         self.group = ctx.group(range(ctx.num_workers)) or ctx.workers
         self._links = [
-            _Link(
+            _PeerChannel(
                 self.group,
                 peer,
                 ages[peer] if ages else 0,
                 sends=peer in targets,
                 receives=peer in sources,
-                changes=changes and (ages is None or ages[peer] > 0),
+                send_changes=send_changes and (ages is None or ages[peer] > 0),
             )
             for peer in dict.fromkeys([*sources, *targets])
         ]
-        self._own: deque[Flats] = deque()
-        self._count, self._left = 0, self._now()
+        self._local_history: deque[Flats] = deque()
+        self._count, self._last_take_time = 0, self._now()
 
     def _now(self) -> float:
-        """Only asked for where ages are found out: with given ones nothing depends on time."""
-        return self._ctx.clock.now() if self._measures else 0.0
+        """Return the current time, or 0 with fixed delays, which must not depend on the clock."""
+        return self._ctx.clock.now() if self._adaptive else 0.0
 
     def begin(self, model: Flats) -> None:
-        """A step begins with this model, whose tensors must stay as they are."""
-        self._own.append(model)
+        """Start exchanging this step's model. Its tensors must not be modified afterwards."""
+        self._local_history.append(model)
         for link in self._links:
             link.begin(model)
 
-    def take(self) -> list[Neighbour]:
-        """The neighbours' models, in the order of `sources`, without those of whom nothing has come yet."""
-        found = []
-        own_time = self._now() - self._left
+    def take(self) -> list[NeighbourModel]:
+        """Return the neighbours' models in the order of `sources`, skipping those with no model yet."""
+        neighbours = []
+        compute_time = self._now() - self._last_take_time
         for link in self._links:
-            begun = self._now()
+            wait_start = self._now()
             step = link.take()
             if step is not None and link.receives:
                 age = len(link.steps) - 1
-                found.append(Neighbour(age, step.model, step.change, self._moved(age) if step.change else []))
-            if self._measures:
-                self._adjust(link, self._now() - begun, own_time)
-        while len(self._own) > max(len(link.steps) for link in self._links):
-            self._own.popleft()
+                neighbours.append(NeighbourModel(age, step.model, step.change, self._drift(age) if step.change else []))
+            if self._adaptive:
+                self._adapt_delay(link, self._now() - wait_start, compute_time)
+        while len(self._local_history) > max(len(link.steps) for link in self._links):
+            self._local_history.popleft()
         self._count += 1
-        self._left = self._now()
-        return found
+        self._last_take_time = self._now()
+        return neighbours
 
-    def _moved(self, age: int) -> Flats:
-        start, *later = islice(self._own, len(self._own) - 1 - age, len(self._own) - 1)
-        moved = [torch.zeros_like(flat) for flat in start]
+    def _drift(self, age: int) -> Flats:
+        start, *later = islice(self._local_history, len(self._local_history) - 1 - age, len(self._local_history) - 1)
+        drift = [torch.zeros_like(flat) for flat in start]
         for flats in later:
-            for total, flat, begin in zip(moved, flats, start, strict=True):
+            for total, flat, begin in zip(drift, flats, start, strict=True):
                 total.add_(flat).sub_(begin)
-        return moved
+        return drift
 
-    def _adjust(self, link: _Link, waited: float, own_time: float) -> None:
-        """Expect later what was waited for."""
-        if waited > _NOTICED * own_time:
-            link.age = min(link.age + math.ceil(min(waited / max(own_time, 1e-9), LATEST)), LATEST)
-        elif self._count % _RETRY == _RETRY - 1:
+    def _adapt_delay(self, link: _PeerChannel, waited: float, compute_time: float) -> None:
+        """Increase a peer's delay after a stall, and periodically try a shorter one."""
+        if waited > _STALL_FRACTION * compute_time:
+            link.age = min(link.age + math.ceil(min(waited / max(compute_time, 1e-9), MAX_DELAY)), MAX_DELAY)
+        elif self._count % _RETRY_INTERVAL == _RETRY_INTERVAL - 1:
             link.age = max(link.age - 1, 0)
 
     def end(self, change: Flats) -> None:
-        """The step has changed the model by so much."""
+        """Start exchanging this step's update of the model."""
         for link in self._links:
             link.end(change)
 
     def drain(self) -> None:
-        """Wait for all that is on its way."""
+        """Wait for all messages in flight."""
         for link in self._links:
             for step in link.steps:
                 step.wait()
 
     def state_dict(self) -> dict[str, Any]:
-        """With what was on its way, once it has come."""
+        """Wait for the messages in flight and return the state, including them."""
         self.drain()
-        # All leave at one moment, or the time in which some wait for others would be lost to who goes on from here.
+        # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
         dist.barrier(group=self.group)
         links = [
             {"age": link.age, "steps": [(step.model, step.change, step.taken) for step in link.steps]}
             for link in self._links
         ]
-        return {"workers": self._ctx.num_workers, "count": self._count, "own": list(self._own), "links": links}
+        return {
+            "workers": self._ctx.num_workers,
+            "count": self._count,
+            "own": list(self._local_history),
+            "links": links,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """That of another number of workers has nothing for this one: then all begin anew."""
-        self._left = self._now()
+        """Restore the state, or start afresh if it was saved with a different number of workers."""
+        self._last_take_time = self._now()
         if state["workers"] != self._ctx.num_workers:
             return
         device = self._ctx.device
-        self._count, self._own = state["count"], deque(_moved_to(device, flats) for flats in state["own"])
+        self._count, self._local_history = state["count"], deque(_to_device(device, flats) for flats in state["own"])
         for link, saved in zip(self._links, state["links"], strict=True):
             link.age = saved["age"]
             link.steps = deque(
-                _Step(_moved_to(device, model), _moved_to(device, change), taken)
+                _StepMessages(_to_device(device, model), _to_device(device, change), taken)
                 for model, change, taken in saved["steps"]
             )
 
 
-def _moved_to(device: torch.device, flats: Sequence[Tensor]) -> Flats:
+def _to_device(device: torch.device, flats: Sequence[Tensor]) -> Flats:
     return [flat.to(device) for flat in flats]

@@ -8,28 +8,28 @@ from functools import partial
 from typing import Literal
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.periodic import Averaging, Merge, ModelAveraging
+from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
 from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
-from geartrain.distributed.exchange.schedule import Every
-from geartrain.perf.cluster.batch_split import proportional
+from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.perf.cluster.batch_split import split_proportionally
 from geartrain.strategies import papers
-from geartrain.strategies.local.cocod_sgd.batch_balance import MeasuredShares
+from geartrain.strategies.local.cocod_sgd.batch_balance import BatchBalancer
 from geartrain.training.authoring import (
-    Alone,
-    Attachment,
     Context,
     Count,
-    Loop,
+    NoOpHooks,
+    StepHooks,
     StrategyError,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class CoCoDSGD(ModelAveraging):
-    """Local SGD whose averages travel during the next period.
+    """Local SGD whose model averaging overlaps with the next period.
 
         x_i(t+1) = x_i(t) - lr * g_i(t)                          every step, with the task's optimizer
         at t = m * period:
@@ -80,47 +80,49 @@ class CoCoDSGD(ModelAveraging):
                 f"{self} measures the speed of the workers, which needs real training.\n"
                 "  use sampling=equal, or a task with data (--task) in place of a workload"
             )
-        shares = MeasuredShares(ctx)
-        return TaskWorker(ctx, task, partial(_CoCoD, self, shares), shares.take)
+        shares = BatchBalancer(ctx)
+        return TaskWorker(ctx, task, partial(_CoCoDHooks, self, shares), shares.take)
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.sampling != "equal":
             raise StrategyError(
                 f"{self} decides how many samples a worker takes, and a loop takes its own.\n"
                 "  use sampling=equal, and tell the share of each worker with attach(..., batch_weight=...)"
             )
-        return Alone() if ctx.num_workers == 1 else _CoCoD(self, None, ctx, loop)
+        return NoOpHooks() if ctx.num_workers == 1 else _CoCoDHooks(self, None, ctx, loop)
 
     @property
     def hidden_steps(self) -> int:
         return self.period
 
-    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
-        # Copy into the flat tensor, keep a copy, weigh; subtract what was sent, add tensor by tensor.
-        return Merge(passes=12, kernels=4 + num_tensors, copies=2)
+    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+        # Pack, keep a copy, scale; then subtract the sent copy and add tensor by tensor.
+        return MergeCost(memory_passes=12, kernels=4 + num_tensors, copies=2)
 
-    def shares(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Sequence[int] | None:
+    def local_batch_sizes(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+    ) -> Sequence[int] | None:
         if self.sampling == "equal":
             return None
-        return proportional(batch, cost_terms.speeds(workload, place, batch, model))
+        return split_proportionally(batch, cost_terms.worker_throughputs(workload, placement, batch, compute_model))
 
 
-class _CoCoD(Averaging):
-    saved = (*Averaging.saved, "_shares")
+class _CoCoDHooks(AveragingHooks):
+    saved = (*AveragingHooks.saved, "_shares")
 
-    def __init__(self, strategy: CoCoDSGD, shares: MeasuredShares | None, ctx: Context, loop: Loop) -> None:
-        super().__init__(ctx, loop, Every(period=strategy.period, delay=strategy.period), keep_sent=True)
+    def __init__(self, strategy: CoCoDSGD, shares: BatchBalancer | None, ctx: Context, loop: TrainingLoop) -> None:
+        super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period, delay=strategy.period), keep_sent=True)
         self._shares = shares
 
     def after_step(self) -> None:
         super().after_step()
         if self._shares is not None:
-            self._shares.stepped()
-        if not self._schedule.due(self._step):
+            self._shares.on_step_end()
+        if not self._schedule.should_start(self._step):
             return
         if self._average.in_flight:
             self._average.wait()
-            self._average.displace()
-        if self._shares is not None and not self._shares.measured:
-            self._shares.measure(self._average.members)
+            self._average.apply_delta()
+        if self._shares is not None and not self._shares.is_balanced:
+            self._shares.rebalance(self._average.members)
         self._average.start()

@@ -1,4 +1,4 @@
-"""Shares of a batch in proportion to speed, so that unequal devices end a step together."""
+"""Local batch sizes proportional to speed, so that unequal devices finish a step together."""
 
 from __future__ import annotations
 
@@ -8,52 +8,54 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from geartrain.distributed.averaging.membership import Members
-from geartrain.perf.cluster.batch_split import proportional
+from geartrain.distributed.averaging.membership import ElasticGroup
+from geartrain.perf.cluster.batch_split import split_proportionally
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Batch, Batches
 
 
-class MeasuredShares:
-    """How many samples this worker takes in a step: an equal share while the workers' speeds are measured."""
+class BatchBalancer:
+    """Chooses this worker's local batch size. Sizes are equal until speeds have been measured."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._num_samples: int | None = None
-        self._begin, self._seconds, self._taken, self._steps = 0.0, 0.0, 0, 0
+        self._step_start, self._seconds, self._samples_seen, self._steps = 0.0, 0.0, 0, 0
 
     def take(self, batches: Batches) -> Batch:
         batch = batches.take(self._num_samples)
-        self._begin = self._ctx.clock.now()
+        self._step_start = self._ctx.clock.now()
         if self._num_samples is None:
-            self._taken += batch.num_samples
+            self._samples_seen += batch.num_samples
             self._steps += 1
         return batch
 
-    def stepped(self) -> None:
-        """The step has been taken; before the first average a worker waits for nobody in it."""
+    def on_step_end(self) -> None:
+        """Record the step time. Before the first average, it includes no waiting for other workers."""
         if self._num_samples is None:
-            self._seconds += self._ctx.clock.now() - self._begin
+            self._seconds += self._ctx.clock.now() - self._step_start
 
-    def measure(self, members: Members) -> None:
-        """Exchange samples per second and per step, and share out the global batch anew."""
-        speed = self._taken / self._seconds if self._seconds > 0 else math.inf
-        mine = torch.tensor([speed, self._taken / self._steps], dtype=torch.float64, device=self._ctx.device)
+    def rebalance(self, members: ElasticGroup) -> None:
+        """Gather all workers' throughput and split the global batch in proportion to it."""
+        speed = self._samples_seen / self._seconds if self._seconds > 0 else math.inf
+        local_stats = torch.tensor(
+            [speed, self._samples_seen / self._steps], dtype=torch.float64, device=self._ctx.device
+        )
 
-        def told() -> list[torch.Tensor]:
-            found = [torch.empty_like(mine) for _ in members.ranks]
-            dist.all_gather(found, mine, group=members.group)
-            return found
+        def gather_stats() -> list[torch.Tensor]:
+            all_stats = [torch.empty_like(local_stats) for _ in members.ranks]
+            dist.all_gather(all_stats, local_stats, group=members.group)
+            return all_stats
 
-        found = members.together(told)
-        speeds, samples = zip(*(there.tolist() for there in found), strict=True)
-        if not all(math.isfinite(speed) for speed in speeds):  # where computing takes no time, all are as fast
+        all_stats = members.run_with_retry(gather_stats)
+        speeds, samples = zip(*(stats.tolist() for stats in all_stats), strict=True)
+        if not all(math.isfinite(speed) for speed in speeds):  # zero compute time: assume equal speeds
             speeds = (1.0,) * len(speeds)
-        self._num_samples = proportional(round(sum(samples)), speeds)[members.ranks.index(self._ctx.rank)]
+        self._num_samples = split_proportionally(round(sum(samples)), speeds)[members.ranks.index(self._ctx.rank)]
 
     @property
-    def measured(self) -> bool:
-        """Whether the shares follow from the speeds already."""
+    def is_balanced(self) -> bool:
+        """Whether the batch sizes have been set from measured speeds."""
         return self._num_samples is not None
 
     def state_dict(self) -> dict[str, Any]:
@@ -61,12 +63,12 @@ class MeasuredShares:
             "workers": self._ctx.num_workers,
             "num_samples": self._num_samples,
             "seconds": self._seconds,
-            "taken": self._taken,
+            "taken": self._samples_seen,
             "steps": self._steps,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state["workers"] != self._ctx.num_workers:
-            return  # they are measured anew
+            return  # measure the speeds again
         self._num_samples, self._seconds = state["num_samples"], state["seconds"]
-        self._taken, self._steps = state["taken"], state["steps"]
+        self._samples_seen, self._steps = state["taken"], state["steps"]

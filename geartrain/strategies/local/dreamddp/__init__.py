@@ -1,4 +1,4 @@
-"""DreamDDP: the layers of a model are averaged in turn, each behind backward, by a schedule searched for the wire."""
+"""DreamDDP: averages different layers in each step during backward, on an optimized schedule."""
 
 from __future__ import annotations
 
@@ -13,15 +13,24 @@ from torch import Tensor, nn
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import FlatTensors
-from geartrain.distributed.collectives.messages import wait_all
-from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload, summed
-from geartrain.distributed.exchange.all_reduce import begin_all_reduce
-from geartrain.perf.capture.accounting import apart, uncharged
+from geartrain.distributed.collectives.p2p import wait_all
+from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload, sum_traffic
+from geartrain.distributed.exchange.all_reduce import start_all_reduce
+from geartrain.perf.capture.accounting import outside_repeated_region, uncharged
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.local.dreamddp.layer_schedule import Turns, even_turns, messages_in_turn
+from geartrain.strategies.local.dreamddp.layer_schedule import LayerSchedule, even_schedule, schedule_messages
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.authoring import Alone, Attachment, Context, Count, Equivalence, Loop, Needs, Strategy
+from geartrain.training.authoring import (
+    Context,
+    Count,
+    Equivalence,
+    NoOpHooks,
+    Requirements,
+    StepHooks,
+    Strategy,
+    TrainingLoop,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,83 +78,94 @@ class DreamDDP(Strategy):
     name = "dreamddp"
     paper = papers.DREAMDDP
     effect = "local"
-    needs = Needs(attachable=True, timed=True)
+    requirements = Requirements(attachable=True, timing_dependent=True)
     on_resize = "own"
 
     period: Count = 10
     schedule: Literal["filled", "searched", "even", "waited"] = "filled"
 
     @property
-    def cycle(self) -> int:
+    def cycle_steps(self) -> int:
         return self.period
 
     @property
-    def settles_after(self) -> int:
-        return self.period if self.searches else 0
+    def profiling_steps(self) -> int:
+        return self.period if self.uses_search else 0
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        return Alone() if ctx.num_workers == 1 else _DreamDDP(self, ctx, loop)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return NoOpHooks() if ctx.num_workers == 1 else _DreamDDPHooks(self, ctx, loop)
 
     @property
-    def searches(self) -> bool:
+    def uses_search(self) -> bool:
         """Whether times decide which layers are averaged in which step."""
         return self.period > 1 and self.schedule in ("filled", "searched")
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        """Of the periods after the first one; the schedule is searched by the times that are predicted."""
-        compute = cost_terms.slowest(workload, place, batch, model, buckets=False)
-        step, begin = compute.gradient + compute.update, compute.gradient
-        if place.num_workers == 1:
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        """Estimate a step after the first period, with a schedule searched from predicted times."""
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
+        step, backward_end = compute.forward_backward + compute.update, compute.forward_backward
+        if placement.num_workers == 1:
             memory = cost_terms.worker_memory(workload, compute.samples, gradients="fresh")
             return Cost(compute=step, sent=(Traffic(),), memory=memory)
-        layers = _layers_in(workload)
-        ready = cost_terms.ready_times(compute, workload, layers)
-        order = sorted(range(len(layers)), key=ready.__getitem__) if self.searches else range(len(layers))
+        layers = _workload_layers(workload)
+        ready = cost_terms.grad_ready_times(compute, workload, layers)
+        order = sorted(range(len(layers)), key=ready.__getitem__) if self.uses_search else range(len(layers))
         ready, numels = [ready[k] for k in order], [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
 
-        def travel(numel: int) -> tuple[float, tuple[Traffic, ...]]:
-            return cost_terms.native_all_reduce(place, numel, workload)
+        def all_reduce_cost(numel: int) -> tuple[float, tuple[Traffic, ...]]:
+            return cost_terms.backend_all_reduce_cost(placement, numel, workload)
 
-        if self.searches:
-            wire, start = [travel(numel)[0] for numel in numels], travel(1)[0]
-            turns = messages_in_turn(ready, wire, start, self.period, fill=self.schedule == "filled")
+        if self.uses_search:
+            comm_times, latency = [all_reduce_cost(numel)[0] for numel in numels], all_reduce_cost(1)[0]
+            schedule = schedule_messages(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
         else:
-            turns = _even_messages(len(layers), self.period)
+            schedule = _even_messages(len(layers), self.period)
         exposed, seconds, sent = 0.0, 0.0, list[Sequence[Traffic]]()
-        for turn in turns:
-            moments = [begin if self.schedule == "waited" else max(ready[k] for k in message) for message in turn]
-            each = [travel(sum(numels[k] for k in message)) for message in turn]
-            exposed += max(0.0, cost_terms.one_after_another(moments, [one[0] for one in each]) - begin)
-            seconds += sum(one[0] for one in each)
-            sent += [one[1] for one in each]
-        sizes = [sum(numels[k] for message in turn for k in message) for turn in turns]
-        kernels = 2 * len(sent) + len(workload.parameters)  # packed and weighed by message, put back by tensor
-        merging = cost_terms.passes_time(place, 6 * sum(sizes) / workload.num_parameters, kernels, workload, model)
+        for step_messages in schedule:
+            start_times = [
+                backward_end if self.schedule == "waited" else max(ready[k] for k in message)
+                for message in step_messages
+            ]
+            message_costs = [all_reduce_cost(sum(numels[k] for k in message)) for message in step_messages]
+            exposed += max(
+                0.0, cost_terms.sequential_finish_time(start_times, [cost[0] for cost in message_costs]) - backward_end
+            )
+            seconds += sum(cost[0] for cost in message_costs)
+            sent += [cost[1] for cost in message_costs]
+        sizes = [sum(numels[k] for message in step_messages for k in message) for step_messages in schedule]
+        kernels = 2 * len(sent) + len(workload.parameters)  # pack and scale per message, unpack per tensor
+        merge_seconds = cost_terms.memory_passes_time(
+            placement, 6 * sum(sizes) / workload.num_parameters, kernels, workload, compute_model
+        )
         return Cost(
-            compute=step + merging / self.period,
+            compute=step + merge_seconds / self.period,
             exposed_communication=exposed / self.period,
             hidden_communication=(seconds - exposed) / self.period,
-            sent=tuple(traffic.per(self.period) for traffic in summed(sent, place.num_workers)),
+            sent=tuple(traffic.amortized(self.period) for traffic in sum_traffic(sent, placement.num_workers)),
             memory=cost_terms.worker_memory(
                 workload, compute.samples, gradients="fresh", averaging=max(sizes) * workload.element_size
             ),
-            notes=(f"after step {self.period}",) if self.searches else (),
+            notes=(f"after step {self.period}",) if self.uses_search else (),
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         waited = DreamDDP(period=1, schedule="waited")
         return (
-            Equivalence(waited, "close", Synchronous(), linear=True),
+            Equivalence(waited, "close", Synchronous(), needs_linear_optimizer=True),
             Equivalence(waited, "equals", LocalSGD(period=1)),
             Equivalence(DreamDDP(period=1), "equals", DreamDDP(period=1, schedule="even")),
         )
 
 
-def layers_of(model: nn.Module) -> list[list[nn.Parameter]]:
-    """What is trained, module by module, the last one first; a tied parameter belongs to the module that has it first.
+def parameters_by_layer(model: nn.Module) -> list[list[nn.Parameter]]:
+    """Return the trainable parameters grouped by module, last module first.
+
+    A tied parameter belongs to the first module that has it.
 
     Example:
-        >>> [len(layer) for layer in layers_of(nn.Sequential(nn.Linear(2, 2), nn.ReLU(), nn.Linear(2, 2, bias=False)))]
+        >>> [len(layer) for layer in parameters_by_layer(nn.Sequential(nn.Linear(2, 2), nn.ReLU(), nn.Linear(2, 2, bias=False)))]
         [1, 2]
     """
     seen: set[nn.Parameter] = set()
@@ -157,126 +177,126 @@ def layers_of(model: nn.Module) -> list[list[nn.Parameter]]:
     return [layer for layer in reversed(layers) if layer]
 
 
-def _layers_in(workload: Workload) -> list[list[int]]:
-    """The same of a workload, by the names of its parameters: their positions in `workload.parameters`."""
+def _workload_layers(workload: Workload) -> list[list[int]]:
+    """Return indices into `workload.parameters`, grouped by module name, last module first."""
     modules: dict[str, list[int]] = {}
     for position, parameter in enumerate(workload.parameters):
         modules.setdefault(parameter.name.rpartition(".")[0], []).append(position)
     return list(reversed(modules.values()))
 
 
-def _even_messages(count: int, period: int) -> list[Turns]:
-    """As many layers in each step of a period, each in a message of its own."""
-    return [[[layer] for layer in turn] for turn in even_turns(count, period)]
+def _even_messages(count: int, period: int) -> list[LayerSchedule]:
+    """Spread the layers evenly over the steps of a period, one message per layer."""
+    return [[[layer] for layer in turn] for turn in even_schedule(count, period)]
 
 
-class _DreamDDP(Attachment):
-    """A message is a list of layers that travel together; a turn is the messages of one step of a period."""
+class _DreamDDPHooks(StepHooks):
+    """Step hooks for DreamDDP. The schedule lists each step's messages, and each message's layers."""
 
     saved = ("_rounds", "_turns", "_apart", "_share")
 
-    def __init__(self, strategy: DreamDDP, ctx: Context, loop: Loop) -> None:
+    def __init__(self, strategy: DreamDDP, ctx: Context, loop: TrainingLoop) -> None:
         self._ctx, self._loop, self._period = ctx, loop, strategy.period
-        self._waits, self._fills = strategy.schedule == "waited", strategy.schedule == "filled"
-        self._layers = layers_of(loop.model)
+        self._blocking, self._fills = strategy.schedule == "waited", strategy.schedule == "filled"
+        self._layers = parameters_by_layer(loop.model)
         self._layer_of = {parameter: number for number, layer in enumerate(self._layers) for parameter in layer}
-        self._turns = None if strategy.searches else _even_messages(len(self._layers), strategy.period)
-        self._rounds = 0  # backwards after which there was or will be a step
+        self._turns = None if strategy.uses_search else _even_messages(len(self._layers), strategy.period)
+        self._rounds = 0  # steps started so far
         self._open = self._apart = False  # whether this step's backward has begun; whether models may differ
         self._share = 1 / ctx.num_workers
         self._due: list[list[int]] = []  # messages of this step that have not been sent
         self._missing: list[int] = []  # gradients that each layer has not got yet
         self._ready: dict[int, float] = {}  # layer -> when it had all of them
-        self._travelling: list[tuple[FlatTensors, list[dist.Work]]] = []
+        self._in_flight: list[tuple[FlatTensors, list[dist.Work]]] = []
 
     def _begin(self) -> None:
-        self._open, self._apart, self._share = True, True, self._loop.share()
+        self._open, self._apart, self._share = True, True, self._loop.batch_weight()
         self._missing = [len(layer) for layer in self._layers]
         self._due = [] if self._turns is None else self._turns[self._rounds % self._period].copy()
         self._rounds += 1
 
     @property
-    def _measures(self) -> bool:
+    def _is_profiling_step(self) -> bool:
         """Whether this is the step whose times the schedule is made from."""
         return self._turns is None and self._rounds == self._period
 
-    def arrived(self, parameter: nn.Parameter, *, last: bool) -> None:
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if not last:
             return
         if not self._open:
             self._begin()
         layer = self._layer_of[parameter]
         self._missing[layer] -= 1
-        if self._missing[layer] or self._waits:
+        if self._missing[layer] or self._blocking:
             return
-        with apart():
-            if self._measures and parameter.grad is not None:
-                self._ready[layer] = self._now(parameter.grad)
+        with outside_repeated_region():
+            if self._is_profiling_step and parameter.grad is not None:
+                self._ready[layer] = self._time_when_ready(parameter.grad)
             # In the same order on all workers, whatever each of them uses.
-            while self._due and not any(self._missing[one] for one in self._due[0]):
+            while self._due and not any(self._missing[index] for index in self._due[0]):
                 self._send(self._due.pop(0))
 
-    def _now(self, tensor: Tensor) -> float:
-        """When the device has made a tensor."""
+    def _time_when_ready(self, tensor: Tensor) -> float:
+        """Wait until the device has computed `tensor`, and return the time."""
         if not self._ctx.meta:
             with uncharged():
                 tensor.flatten()[:1].tolist()
         return self._ctx.clock.now()
 
-    def gradients_ready(self) -> None:
+    def after_backward(self) -> None:
         if not self._open:
             self._begin()
         self._open = False
-        if self._measures:
-            self._turns = self._search()
-        elif not self._waits:
+        if self._is_profiling_step:
+            self._turns = self._search_schedule()
+        elif not self._blocking:
             self._average()
 
     def after_step(self) -> None:
-        if self._waits:
+        if self._blocking:
             self._apart = sum(map(len, self._due)) < len(self._layers)
             self._average()
 
     def _send(self, message: Sequence[int]) -> None:
-        """Begin to average some layers."""
+        """Start all-reducing the parameters of the layers in `message`."""
         flat = FlatTensors([parameter for layer in message for parameter in self._layers[layer]])
         flat.pack_parameters()
-        works = [begin_all_reduce(t.mul_(self._share), self._ctx.workers, dist.ReduceOp.SUM) for t in flat.flats]
-        self._travelling.append((flat, works))
+        works = [start_all_reduce(t.mul_(self._share), self._ctx.workers, dist.ReduceOp.SUM) for t in flat.flats]
+        self._in_flight.append((flat, works))
 
     def _average(self, *more: Sequence[int]) -> None:
-        """Send what is due, and these, and wait for all that travels."""
+        """Send the due messages and `more`, wait for all that are in flight, and apply the averages."""
         for message in (*self._due, *more):
             self._send(message)
-        for flat, works in self._travelling:
+        for flat, works in self._in_flight:
             wait_all(works)
             flat.unpack_parameters()
-        self._due, self._travelling = [], []
+        self._due, self._in_flight = [], []
 
-    def _search(self) -> list[Turns]:
-        """Average all layers one by one, and divide them among the steps by the times of this one."""
-        device = "cpu" if self._ctx.meta else self._ctx.device  # times are numbers also where tensors have none
-        nothing = torch.zeros(1, device=device)
-        moments: list[float] = []
-        for _ in range(2):  # after the first one all are here
-            dist.all_reduce(nothing, group=self._ctx.workers)
-            moments.append(self._now(nothing))
+    def _search_schedule(self) -> list[LayerSchedule]:
+        """Time the all-reduce of each layer, and compute the schedule from this step's timings."""
+        device = "cpu" if self._ctx.meta else self._ctx.device  # meta tensors cannot hold the timings
+        probe = torch.zeros(1, device=device)
+        timestamps: list[float] = []
+        for _ in range(2):  # the first all-reduce acts as a barrier
+            dist.all_reduce(probe, group=self._ctx.workers)
+            timestamps.append(self._time_when_ready(probe))
         for number, layer in enumerate(self._layers):
             self._average([number])
-            moments.append(self._now(layer[0]))
+            timestamps.append(self._time_when_ready(layer[0]))
         begun, ended = min(self._ready.values(), default=0.0), max(self._ready.values(), default=0.0)
         ready = [self._ready.get(number, ended) - begun for number in range(len(self._layers))]
-        agreed = torch.tensor([*ready, *(b - a for a, b in pairwise(moments))], dtype=torch.float64, device=device)
-        dist.all_reduce(agreed, group=self._ctx.workers)
-        times = [total / self._ctx.num_workers for total in agreed.tolist()]
-        ready, wire, start = times[: len(ready)], times[len(ready) + 1 :], times[len(ready)]
+        totals = torch.tensor([*ready, *(b - a for a, b in pairwise(timestamps))], dtype=torch.float64, device=device)
+        dist.all_reduce(totals, group=self._ctx.workers)
+        times = [total / self._ctx.num_workers for total in totals.tolist()]
+        ready, comm_times, latency = times[: len(ready)], times[len(ready) + 1 :], times[len(ready)]
         order = sorted(range(len(ready)), key=ready.__getitem__)
-        ready, wire = ([those[layer] for layer in order] for those in (ready, wire))
-        turns = messages_in_turn(ready, wire, start, self._period, fill=self._fills)
-        return [[[order[place] for place in message] for message in turn] for turn in turns]
+        ready, comm_times = ([values[layer] for layer in order] for values in (ready, comm_times))
+        schedule = schedule_messages(ready, comm_times, latency, self._period, fill=self._fills)
+        return [[[order[index] for index in message] for message in step_messages] for step_messages in schedule]
 
     def finish(self) -> None:
-        """All models become their average."""
+        """Replace every worker's model with the global average."""
         if self._apart:
             self._average(range(len(self._layers)))
             self._apart = False

@@ -1,9 +1,10 @@
-"""Which layers of a model are averaged in which step of a period, so that as little as can be is waited for.
+"""Assigns layers to the steps of a DreamDDP period so that exposed communication is minimal.
 
-Layers 0, 1, ... stand in the order in which backward reaches them. Layer l may travel from `ready[l]` on, takes
-`wire[l]`, and follows on the one before it; what has not arrived when backward ends, at `ready[-1]`, is waited for:
+Layers are numbered in the order in which backward reaches them. Layer l can be sent from `ready[l]` on, takes
+`comm_times[l]`, and follows the previous layer. Workers wait for whatever is unfinished when backward ends, at
+`ready[-1]`:
 
-    end_l = max(end_{l-1}, ready_l) + wire_l        over the layers of one step
+    end_l = max(end_{l-1}, ready_l) + comm_times_l        over the layers of one step
     wait  = max(0, end of its last layer - ready[-1])
 
 Source of the search and of the filling: Tang and others, 2025, arXiv 2502.11058, and the authors' code.
@@ -14,132 +15,134 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-Turns = list[list[int]]
-"""For each step of a period the layers that are averaged in it, in the order in which they travel."""
+LayerSchedule = list[list[int]]
+"""For each step of a period, the layers that are averaged in it, in sending order."""
 
 
-def exposed(turn: Sequence[int], ready: Sequence[float], wire: Sequence[float]) -> float:
-    """Seconds that a step waits for its layers."""
+def exposed_time(step_layers: Sequence[int], ready: Sequence[float], comm_times: Sequence[float]) -> float:
+    """Return the seconds that a step waits for its layers after backward."""
     end = ready[-1]
-    if turn:
+    if step_layers:
         end = 0.0
-        for layer in turn:
-            end = max(end, ready[layer]) + wire[layer]
+        for layer in step_layers:
+            end = max(end, ready[layer]) + comm_times[layer]
     return max(0.0, end - ready[-1])
 
 
-def even_turns(count: int, period: int) -> Turns:
-    """As many layers in each step, in a row; the last steps may have fewer or none."""
+def even_schedule(count: int, period: int) -> LayerSchedule:
+    """Give each step equally many consecutive layers. The last steps may get fewer or none."""
     size = -(-count // period)
     return [list(range(count))[step * size : (step + 1) * size] for step in range(period)]
 
 
-def searched_turns(ready: Sequence[float], wire: Sequence[float], period: int) -> Turns:
-    """Layers in a row for each step, with the least that is waited for in all steps together.
+def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period: int) -> LayerSchedule:
+    """Assign consecutive layers to each step, minimizing the total waiting time.
 
-    A step takes all layers that travel behind backward. Only of the first that does not it is asked whether it goes in
-    this step, and is waited for, or in the next one. The authors try both by a search that is exponential in the
-    period; what is best for the layers that are left does not depend on how those before were divided, so that it is
-    worked out once for each here.
+    A step takes all layers whose communication is hidden by backward. The only decision is whether the first exposed
+    layer goes into this step or the next. The authors try both in a search that is exponential in the period. The best
+    assignment of the remaining layers does not depend on earlier decisions, so this function uses dynamic programming.
 
     Args:
-        ready: seconds, ascending.
-        wire: seconds.
-        period: steps, 1 or more.
+        ready: Time in seconds at which each layer can be sent, ascending.
+        comm_times: Seconds of each layer's all-reduce.
+        period: Number of steps, at least 1.
 
     Example:
-        >>> searched_turns([1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2], period=3)
+        >>> search_schedule([1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2], period=3)
         [[0, 1], [2], [3, 4, 5]]
     """
-    count, crossing = len(ready), [_crossing(first, ready, wire) for first in range(len(ready))]
-    rest = [exposed(range(first, count), ready, wire) for first in range(count)] + [0.0]
+    count, first_exposed = len(ready), [_first_exposed_layer(first, ready, comm_times) for first in range(len(ready))]
+    rest = [exposed_time(range(first, count), ready, comm_times) for first in range(count)] + [0.0]
     after = [[count] * (count + 1)]  # [steps left - 1][first layer] -> the first one of the next step
     for _ in range(period - 1):
-        least, ends = [0.0] * (count + 1), [count] * (count + 1)
+        min_seconds, ends = [0.0] * (count + 1), [count] * (count + 1)
         for first in range(count):
-            layer, wait = crossing[first]
-            least[first], ends[first] = wait + rest[min(layer + 1, count)], min(layer + 1, count)
-            if first < layer < count and rest[layer] < least[first]:
-                least[first], ends[first] = rest[layer], layer
-        rest = least
+            layer, wait = first_exposed[first]
+            min_seconds[first], ends[first] = wait + rest[min(layer + 1, count)], min(layer + 1, count)
+            if first < layer < count and rest[layer] < min_seconds[first]:
+                min_seconds[first], ends[first] = rest[layer], layer
+        rest = min_seconds
         after.append(ends)
-    turns, first = [], 0
+    schedule, first = [], 0
     for ends in reversed(after):
-        turns.append(list(range(first, ends[first])))
+        schedule.append(list(range(first, ends[first])))
         first = ends[first]
-    return turns
+    return schedule
 
 
-def _crossing(first: int, ready: Sequence[float], wire: Sequence[float]) -> tuple[int, float]:
-    """The first layer from `first` on that backward does not hide, and what is waited for it; or how many there are."""
+def _first_exposed_layer(first: int, ready: Sequence[float], comm_times: Sequence[float]) -> tuple[int, float]:
+    """Return the first layer from `first` on that backward does not hide, and its exposed seconds.
+
+    Return `(len(ready), 0.0)` if all are hidden.
+    """
     end = 0.0
     for layer in range(first, len(ready)):
-        end = max(end, ready[layer]) + wire[layer]
+        end = max(end, ready[layer]) + comm_times[layer]
         if end > ready[-1]:
             return layer, end - ready[-1]
     return len(ready), 0.0
 
 
-def filled_turns(turns: Turns, ready: Sequence[float], wire: Sequence[float]) -> Turns:
-    """The same, and in each step the layers that can travel before its first one is ready: nothing waits longer."""
+def fill_idle_time(schedule: LayerSchedule, ready: Sequence[float], comm_times: Sequence[float]) -> LayerSchedule:
+    """Add to each step the layers that can be sent before its first one is ready, at no extra wait."""
     filled = []
-    for turn in turns:
-        first = turn[0] if turn else len(ready)
-        limit, end, more = ready[turn[0]] if turn else ready[-1], 0.0, 0
+    for step_layers in schedule:
+        first = step_layers[0] if step_layers else len(ready)
+        limit, end, num_extra = ready[step_layers[0]] if step_layers else ready[-1], 0.0, 0
         for layer in range(first):
-            end = max(end, ready[layer]) + wire[layer]
+            end = max(end, ready[layer]) + comm_times[layer]
             if end > limit:
                 break
-            more = layer + 1
-        filled.append([*range(more), *turn])
+            num_extra = layer + 1
+        filled.append([*range(num_extra), *step_layers])
     return filled
 
 
-def joined(wire: Sequence[float], start: float, least: float) -> Turns:
-    """Neighbouring layers that travel as one message, each of which takes `least` seconds or more beside its start.
+def merge_layers(comm_times: Sequence[float], latency: float, min_seconds: float) -> LayerSchedule:
+    """Group consecutive layers into messages that take at least `min_seconds`, excluding latency.
 
     Args:
-        wire: seconds of each layer by itself.
-        start: seconds of a message with next to nothing in it.
+        comm_times: Seconds to all-reduce each layer separately.
+        latency: Seconds for a nearly empty message.
 
     Example:
-        >>> joined([1.5, 1.5, 30, 1.5, 11, 1.5], start=1, least=10)
+        >>> merge_layers([1.5, 1.5, 30, 1.5, 11, 1.5], start=1, least=10)
         [[0, 1, 2], [3, 4, 5]]
     """
-    groups: Turns = []
+    groups: LayerSchedule = []
     size = 0.0
-    for layer, seconds in enumerate(wire):
-        if not groups or size >= least:
+    for layer, seconds in enumerate(comm_times):
+        if not groups or size >= min_seconds:
             groups.append([])
             size = 0.0
         groups[-1].append(layer)
-        size += max(0.0, seconds - start)
-    if len(groups) > 1 and size < least:
+        size += max(0.0, seconds - latency)
+    if len(groups) > 1 and size < min_seconds:
         groups[-2:] = [groups[-2] + groups[-1]]
     return groups
 
 
-def messages_in_turn(
-    ready: Sequence[float], wire: Sequence[float], start: float, period: int, *, fill: bool
-) -> list[Turns]:
-    """For each step of a period its messages, and the layers in each: searched for several sizes of messages.
+def schedule_messages(
+    ready: Sequence[float], comm_times: Sequence[float], latency: float, period: int, *, fill: bool
+) -> list[LayerSchedule]:
+    """Return the best schedule over several message sizes, as layers indexed by [step][message].
 
-    Small messages hide better, large ones cost less to start. One of them is the whole model in one message, so that no
-    more is waited for than by local SGD.
+    Small messages overlap better, and large ones save latency. One candidate sends the entire model in one message, so
+    the result never waits longer than local SGD.
 
     Args:
-        start: seconds of a message with next to nothing in it.
-        fill: see `filled_turns`.
+        latency: Seconds for a nearly empty message.
+        fill: Whether to apply `fill_idle_time`.
     """
-    found: tuple[float, list[Turns]] | None = None
-    for least in (0.0, start, 4 * start, 16 * start, 64 * start, inf):
-        groups = joined(wire, start, least)
+    best: tuple[float, list[LayerSchedule]] | None = None
+    for min_seconds in (0.0, latency, 4 * latency, 16 * latency, 64 * latency, inf):
+        groups = merge_layers(comm_times, latency, min_seconds)
         ends = [ready[group[-1]] for group in groups]
-        sizes = [start + sum(max(0.0, wire[layer] - start) for layer in group) for group in groups]
-        turns = searched_turns(ends, sizes, period)
-        wait = sum(exposed(turn, ends, sizes) for turn in turns)
-        if found is None or wait < found[0]:
-            turns = filled_turns(turns, ends, sizes) if fill else turns
-            found = wait, [[groups[number] for number in turn] for turn in turns]
-    assert found is not None, "some size was tried"
-    return found[1]
+        sizes = [latency + sum(max(0.0, comm_times[layer] - latency) for layer in group) for group in groups]
+        schedule = search_schedule(ends, sizes, period)
+        wait = sum(exposed_time(step_layers, ends, sizes) for step_layers in schedule)
+        if best is None or wait < best[0]:
+            schedule = fill_idle_time(schedule, ends, sizes) if fill else schedule
+            best = wait, [[groups[number] for number in step_layers] for step_layers in schedule]
+    assert best is not None, "some size was tried"
+    return best[1]

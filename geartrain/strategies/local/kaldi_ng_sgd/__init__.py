@@ -5,53 +5,53 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.periodic import Averaging, Merge, ModelAveraging
+from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.schedule import Every
+from geartrain.distributed.exchange.schedule import PeriodicSchedule
 from geartrain.strategies import papers
-from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import NaturalLayers, Settings
-from geartrain.strategies.local.kaldi_ng_sgd.sync_interval import Pace
+from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import ModelPreconditioner, NaturalGradientOptions
+from geartrain.strategies.local.kaldi_ng_sgd.sync_interval import SyncInterval
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.authoring import Attachment, Context, Count, Equivalence, Loop, Positive, StrategyError
+from geartrain.training.authoring import Context, Count, Equivalence, Positive, StepHooks, StrategyError, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
 class KaldiNGSGD(ModelAveraging):
-    """Workers take natural-gradient steps of their own, and average their models now and then.
+    """Workers take local natural-gradient steps and periodically average their models.
 
         [W b]_i  <- [W b]_i - lr * sum v~' x~            every step, in linear layers; the task's optimizer has lr
-        w_i      <- sum_j p_j * w_j                      every `period` steps, or every `seconds`
+        w_i      <- sum_j p_j * w_j                      every `period` steps, or every `period_seconds`
 
         x~ = scale * x G^-1                              x: a layer's inputs with a 1 appended, G: their smoothed
         v~ = scale * v G^-1                              scatter; v: derivatives of its outputs, with a G of their own
 
-    Differs from the paper: only `nn.Linear` layers take natural steps, all other parameters plain ones; each worker
-    keeps its G beyond an average, where jobs begin anew; losses are means over samples, so the learning rate is that of
-    synchronous SGD and does not grow with the workers; models are averaged from the start, where the recipes keep the
-    best of the first ones.
+    Differs from the paper: only `nn.Linear` layers take natural-gradient steps; each worker keeps its G across
+    averages, while Kaldi's jobs restart; losses are means over samples, so the learning rate is that of synchronous SGD
+    and does not grow with the workers; models are averaged from the start, while the recipes initially keep the best
+    model.
 
     Args:
         period: steps between two averages, 1 or more. The recipes' 400,000 samples in mini-batches of 512 are 781; 20
             is chosen for short runs.
-        seconds: average every so many seconds, above 0: the workers agree on the steps that the slowest of them takes
-            in this time, as `period` steps have shown, and anew after each average. None: every `period` steps.
-        natural: false for the plain steps of the task's optimizer: averaging alone.
-        rank_in, rank_out: directions that G tells apart in inputs and in derivatives of outputs, 1 or more; of the
-            latter at most half of the outputs.
-        alpha: how much G is smoothed, 0 or more; with a very large one steps are plain.
-        max_change: how far a layer may move in a step, for each row in the worker's batch; above 0, none: no bound. Use
-            none with a gradient scaler, which multiplies what is bounded.
+        period_seconds: seconds between two averages, above 0. The workers agree on the number of steps that the slowest
+            takes in this time, first after `period` steps and again at each average. None: every `period` steps.
+        natural_gradient: false: only average the models, with plain steps of the task's optimizer.
+        rank_in, rank_out: rank of G for the inputs and for the output gradients, 1 or more; the latter is capped at
+            half the outputs.
+        alpha: smoothing of G, 0 or more; a very large value gives plain gradients.
+        max_change: bound on a layer's change per step and per row of the worker's batch, above 0; none: no bound. Use
+            none with a gradient scaler, which scales the bounded quantity.
 
     Costs, per worker and step, for M bytes of parameters: 1/period of an all-reduce, with a ring 2 M (W - 1)/W bytes in
-    2 (W - 1) messages; with `seconds` one more of 8 bytes at each average. One extra copy of the model, and for each
-    layer rank_in * inputs + rank_out * outputs numbers. Computing grows by the products of rows and gradients with
-    these, and by two thin singular value decompositions a layer in every fourth step. Workloads that are layers of
-    given cost have no linear modules, so there it is not in what is predicted.
+    2 (W - 1) messages; `period_seconds` adds an 8-byte all-reduce per average. Memory: one extra copy of the model, and
+    rank_in * inputs + rank_out * outputs values per layer. Extra compute: matmuls of activations and gradients with
+    these factors, and two thin SVDs per layer in every fourth step. Workloads that only list layer costs have no linear
+    modules, so their predictions omit this compute.
 
-    Use it for models of linear layers on slow wires, with SGD as the optimizer. Not with Adam, which scales gradients
-    anew. Batch-norm statistics and the optimizer's state stay local to each worker; after the last step the models are
-    averaged once more. All workers must take the same number of steps. The step alone is
-    `geartrain.NaturalGradient(optimizer, model)`, for a loop of one's own with this or any other method.
+    Use it for models of linear layers on slow links, with SGD as the optimizer. Do not use it with Adam, which rescales
+    the gradients. Batch-norm statistics and the optimizer's state stay local to each worker; after the last step the
+    models are averaged once more. All workers must take the same number of steps. `geartrain.NaturalGradient(optimizer,
+    model)` provides the preconditioning alone, for your own loop with any strategy.
 
     Example:
         >>> str(KaldiNGSGD(period_seconds=90))
@@ -60,7 +60,7 @@ class KaldiNGSGD(ModelAveraging):
 
     name = "kaldi_ng_sgd"
     paper = papers.NATURAL_GRADIENT
-    plain_alone = False
+    matches_single_process = False
 
     period: Count = 20
     period_seconds: Positive | None = None
@@ -70,50 +70,54 @@ class KaldiNGSGD(ModelAveraging):
     alpha: float = 4.0
     max_change: Positive | None = 0.075
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.period_seconds is not None and ctx.meta:
             raise StrategyError(
                 f"{self} measures how fast workers are and tells them in numbers; shapes alone have none.\n"
                 "  use period, or a task with data (--task) in place of a workload"
             )
-        return _KaldiNGSGD(self, ctx, loop)
+        return _KaldiNGSGDHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         plain = KaldiNGSGD(period=4, alpha=1e9, max_change=None)
         return (
             Equivalence(KaldiNGSGD(period=4, natural_gradient=False), "equals", LocalSGD()),
-            Equivalence(plain, "close", LocalSGD(), linear=True, tolerance=1e-5),
+            Equivalence(plain, "close", LocalSGD(), needs_linear_optimizer=True, tolerance=1e-5),
         )
 
-    def merge_work(self, num_tensors: int, num_workers: int) -> Merge:
-        # Copy into the flat tensor, weigh, copy back tensor by tensor.
-        return Merge(passes=6, kernels=2 + num_tensors, copies=int(num_workers > 1))
+    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+        # Pack, scale, and unpack tensor by tensor.
+        return MergeCost(memory_passes=6, kernels=2 + num_tensors, copies=int(num_workers > 1))
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
         if self.period_seconds is None:
-            return super().cost(workload, place, batch, model)
-        compute = cost_terms.slowest(workload, place, batch, model, buckets=False)
-        period = max(1, round(self.period_seconds / (compute.gradient + compute.update)))
-        return replace(self, period=period, period_seconds=None).cost(workload, place, batch, model)
+            return super().cost(workload, placement, batch, compute_model)
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
+        period = max(1, round(self.period_seconds / (compute.forward_backward + compute.update)))
+        return replace(self, period=period, period_seconds=None).cost(workload, placement, batch, compute_model)
 
 
-class _KaldiNGSGD(Averaging):
-    saved = (*Averaging.saved, "_pace", "_natural")
+class _KaldiNGSGDHooks(AveragingHooks):
+    saved = (*AveragingHooks.saved, "_pace", "_natural")
 
-    def __init__(self, strategy: KaldiNGSGD, ctx: Context, loop: Loop) -> None:
-        super().__init__(ctx, loop, Every(period=strategy.period))
-        self._pace = Pace(ctx, self._average.members, strategy.period, strategy.period_seconds)
-        self._natural: NaturalLayers | None = None
+    def __init__(self, strategy: KaldiNGSGD, ctx: Context, loop: TrainingLoop) -> None:
+        super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period))
+        self._pace = SyncInterval(ctx, self._average.members, strategy.period, strategy.period_seconds)
+        self._natural: ModelPreconditioner | None = None
         if strategy.natural_gradient:
             s = strategy
-            settings = Settings(rank_in=s.rank_in, rank_out=s.rank_out, alpha=s.alpha, max_change=s.max_change)
-            self._natural = NaturalLayers(loop.model, loop.optimizer, settings)
+            options = NaturalGradientOptions(
+                rank_in=s.rank_in, rank_out=s.rank_out, alpha=s.alpha, max_change=s.max_change
+            )
+            self._natural = ModelPreconditioner(loop.model, loop.optimizer, options)
 
     def after_step(self) -> None:
         super().after_step()
         if self._pace.step():
             self.finish()
-            self._pace.begin()
+            self._pace.restart()
 
     def close(self) -> None:
         if self._natural:

@@ -30,19 +30,19 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.capture.accounting import apart
-from geartrain.training.attach.optimizer_wrapper import Facade
+from geartrain.perf.capture.accounting import outside_repeated_region
+from geartrain.training.attach.optimizer_wrapper import OptimizerWrapper
 
-_LEAST, _LEAST_SHARE = 1e-10, 5e-4  # of d and rho: by itself, and of the largest s
+_ABSOLUTE_FLOOR, _RELATIVE_FLOOR = 1e-10, 5e-4  # for d and rho; the second is relative to the largest s
 _HISTORY = 2000  # rows
-_ALWAYS, _PERIOD = 10, 4  # the first calls all update the estimate, later ones now and then
+_WARMUP_CALLS, _UPDATE_PERIOD = 10, 4  # update the estimate in every warm-up call, then periodically
 
-_natural: WeakSet[nn.Module] = WeakSet()
-"""Layers whose gradients are natural already."""
+_preconditioned_layers: WeakSet[nn.Module] = WeakSet()
+"""Layers that already have a natural-gradient preconditioner."""
 
 
 @dataclass(frozen=True, eq=False)
-class Inverse:
+class InverseFisher:
     """Multiplies rows by scale * beta * G^-1.
 
     Attributes:
@@ -60,14 +60,14 @@ class Inverse:
 
 
 class OnlineFisher:
-    """F of the rows that were seen, the later ones with more weight.
+    """Low-rank running estimate of the Fisher factor F, which weights recent rows more.
 
     Args:
-        rank: rows of R, fewer than the rows have columns.
-        alpha: smoothing, 0 or more; the larger, the nearer are natural gradients to plain ones.
+        rank: Number of rows of R, less than the input dimension.
+        alpha: Smoothing, at least 0. Larger values give results closer to plain gradients.
 
     Attributes:
-        basis, scales, rest: R, d and rho; there are none before the first rows.
+        basis, scales, rest: R, d and rho. They are unset until the first call of `precondition`.
     """
 
     basis: Tensor
@@ -77,29 +77,29 @@ class OnlineFisher:
     def __init__(self, rank: int, alpha: float) -> None:
         self._rank, self._alpha, self._calls = rank, alpha, 0
 
-    def precondition(self, rows: Tensor) -> tuple[Tensor, Inverse]:
-        """x~ of these rows, (n, dim), and the inverse that made it; F then takes the rows in."""
+    def precondition(self, rows: Tensor) -> tuple[Tensor, InverseFisher]:
+        """Return the preconditioned `(n, dim)` rows and the inverse that was applied. Then update F."""
         if self._calls == 0:
-            self._begin(rows)
+            self._initialize(rows)
         dim = rows.shape[1]
         beta = self.rest * (1 + self._alpha) + self._alpha / dim * self.scales.sum()
-        inverse = Inverse(self.basis, self.scales / (beta + self.scales), torch.ones_like(self.rest))
+        inverse = InverseFisher(self.basis, self.scales / (beta + self.scales), torch.ones_like(self.rest))
         natural = inverse(rows)
         before, after = rows.norm(), natural.norm()
         scale = torch.where(after > 0, before / after, 1.0)
-        if self._calls < _ALWAYS or self._calls % _PERIOD == 0:
+        if self._calls < _WARMUP_CALLS or self._calls % _UPDATE_PERIOD == 0:
             self._update(rows)
         self._calls += 1
-        return natural.mul_(scale), Inverse(inverse.basis, inverse.damping, scale)
+        return natural.mul_(scale), InverseFisher(inverse.basis, inverse.damping, scale)
 
-    def _begin(self, rows: Tensor) -> None:
-        """Row r of R has columns r, r + rank, r + 2 rank, ..."""
+    def _initialize(self, rows: Tensor) -> None:
+        """Initialize the estimate. Row r of R starts with nonzeros in columns r, r + rank, r + 2 rank, ..."""
         dim = rows.shape[1]
         rank = min(self._rank, dim - 1)
         columns = torch.arange(dim, device=rows.device)
         stripes = (columns % max(rank, 1) == columns[:rank, None]).to(rows) * (1 + 0.1 * (columns < rank))
         self.basis = nn.functional.normalize(stripes)
-        self.scales, self.rest = rows.new_full((rank,), _LEAST), rows.new_full((), _LEAST)
+        self.scales, self.rest = rows.new_full((rank,), _ABSOLUTE_FLOOR), rows.new_full((), _ABSOLUTE_FLOOR)
         for _ in range(3 if len(rows) > rank else 1):
             self._update(rows)
 
@@ -109,17 +109,17 @@ class OnlineFisher:
             return
         eta = min(1 - math.exp(-num_rows / _HISTORY), 0.9)
         trace = self.scales.sum() + dim * self.rest
-        moved = (self.scales + self.rest)[:, None] * self.basis  # R F
-        new = eta / num_rows * (rows @ self.basis.T).T @ rows + (1 - eta) * moved
+        projected = (self.scales + self.rest)[:, None] * self.basis  # R F
+        new = eta / num_rows * (rows @ self.basis.T).T @ rows + (1 - eta) * projected
         new_trace = eta / num_rows * rows.square().sum() + (1 - eta) * trace
-        # What is not finite, as where a gradient scaler has tried too much, changes nothing.
+        # Ignore non-finite input, such as an overflow caused by a gradient scaler.
         finite = new.isfinite().all() & new_trace.isfinite()
-        new, new_trace = torch.where(finite, new, moved), torch.where(finite, new_trace, trace)
-        _, sizes, basis = torch.linalg.svd(new, full_matrices=False)
-        self.basis = basis.contiguous()  # as it is when it was saved and loaded, so that products round alike
-        rest = (new_trace - sizes.sum()) / (dim - rank)
-        least = (_LEAST_SHARE * sizes.max()).clamp(min=_LEAST)
-        self.scales, self.rest = torch.maximum(sizes - rest, least), torch.maximum(rest, least)
+        new, new_trace = torch.where(finite, new, projected), torch.where(finite, new_trace, trace)
+        _, singular_values, basis = torch.linalg.svd(new, full_matrices=False)
+        self.basis = basis.contiguous()  # same layout as after a resume, so that matmuls round the same
+        rest = (new_trace - singular_values.sum()) / (dim - rank)
+        floor = (_RELATIVE_FLOOR * singular_values.max()).clamp(min=_ABSOLUTE_FLOOR)
+        self.scales, self.rest = torch.maximum(singular_values - rest, floor), torch.maximum(rest, floor)
 
     def state_dict(self) -> dict[str, Any]:
         tensors = {"basis": self.basis, "scales": self.scales, "rest": self.rest} if self._calls else {}
@@ -132,8 +132,8 @@ class OnlineFisher:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settings:
-    """See `NaturalGradient`."""
+class NaturalGradientOptions:
+    """Options of the preconditioner. See `NaturalGradient` for their meaning."""
 
     rank_in: int = 20
     rank_out: int = 80
@@ -141,83 +141,88 @@ class Settings:
     max_change: float | None = 0.075
 
 
-class _Affine:
-    """One linear layer: its rows are gathered in a backward, until that reaches its weight or its bias."""
+class _LinearPreconditioner:
+    """Preconditions one linear layer's gradients, from inputs and output gradients seen in backward."""
 
-    def __init__(self, module: nn.Linear, settings: Settings, group: Any) -> None:
-        self._module, self._settings, self._group = module, settings, group
-        ranks = (settings.rank_in, module.in_features), (settings.rank_out, module.out_features)
-        self.inputs, self.outputs = (OnlineFisher(min(most, (dim + 1) // 2), settings.alpha) for most, dim in ranks)
+    def __init__(self, module: nn.Linear, options: NaturalGradientOptions, group: Any) -> None:
+        self._module, self._options, self._group = module, options, group
+        ranks = (options.rank_in, module.in_features), (options.rank_out, module.out_features)
+        self.inputs, self.outputs = (
+            OnlineFisher(min(max_rank, (dim + 1) // 2), options.alpha) for max_rank, dim in ranks
+        )
         self._has_bias = module.bias is not None and module.bias.requires_grad
         self._rows: list[tuple[Tensor, Tensor]] = []
-        self._of_weight: tuple[Inverse, Inverse, Tensor] | None = None
-        self._of_bias: Tensor | None = None
-        # Autograd copies a gradient that is held here too. It was seen to copy others now and then, so that simulated
-        # times differed from run to run.
+        self._weight_terms: tuple[InverseFisher, InverseFisher, Tensor] | None = None
+        self._natural_bias_grad: Tensor | None = None
+        # Holding a reference makes autograd always copy the gradient. Otherwise it copies only sometimes, and simulated
+        # times differ between runs.
         self._held: list[Tensor] = []
-        self._hooks = [module.register_forward_hook(self._called), module.weight.register_hook(self._weight_gradient)]
+        self._hooks = [
+            module.register_forward_hook(self._on_forward),
+            module.weight.register_hook(self._weight_gradient),
+        ]
         if self._has_bias:
             self._hooks.append(module.bias.register_hook(self._bias_gradient))
-        _natural.add(module)
+        _preconditioned_layers.add(module)
 
-    def _called(self, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+    def _on_forward(self, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
         self._held.clear()
         if output.requires_grad:
             output.register_hook(partial(self._gather, inputs[0].detach()))
 
     def _gather(self, x: Tensor, v: Tensor) -> None:
-        with apart():
-            x, v = (rows.reshape(-1, rows.shape[-1]).to(self._precision) for rows in (x, v))
+        with outside_repeated_region():
+            x, v = (rows.reshape(-1, rows.shape[-1]).to(self._compute_dtype) for rows in (x, v))
             self._rows.append((nn.functional.pad(x, (0, 1), value=1.0) if self._has_bias else x, v))
 
     @property
-    def _precision(self) -> torch.dtype:
+    def _compute_dtype(self) -> torch.dtype:
         return torch.promote_types(self._module.weight.dtype, torch.float32)
 
     @torch.no_grad()
     def _precondition(self) -> None:
-        """x~ and v~ of this backward, once: what the gradients of weight and bias need of them."""
+        """Precondition the collected rows once per backward, and cache the terms for weight and bias."""
         if not self._rows:
             return
         x, v = map(torch.cat, zip(*self._rows, strict=True))
         self._rows.clear()
         num_rows = len(x)
-        # The loss is a mean over the rows: v of a single sample is as many times larger.
+        # The loss is a mean over the rows, so a per-sample gradient is num_rows times larger.
         natural_x, inverse_in = self.inputs.precondition(x)
         natural_v, inverse_out = self.outputs.precondition(num_rows * v)
         natural_v /= num_rows
         factor = torch.ones_like(inverse_in.scale)
-        if self._settings.max_change is not None:
+        if self._options.max_change is not None:
             change = self._group()["lr"] * (natural_x.norm(dim=1) * natural_v.norm(dim=1)).sum()
-            factor = (self._settings.max_change * num_rows / change).clamp(max=1.0)
-        self._of_weight = (
+            factor = (self._options.max_change * num_rows / change).clamp(max=1.0)
+        self._weight_terms = (
             inverse_in,
-            Inverse(inverse_out.basis, inverse_out.damping, factor * inverse_out.scale),
+            InverseFisher(inverse_out.basis, inverse_out.damping, factor * inverse_out.scale),
             v.sum(0),
         )
-        self._of_bias = factor * (natural_x[:, -1] @ natural_v)
+        self._natural_bias_grad = factor * (natural_x[:, -1] @ natural_v)
 
     @torch.no_grad()
     def _weight_gradient(self, gradient: Tensor) -> Tensor:
-        """[W b].grad times both inverses, which is sum v~' x~, and holds for what else the weight is used for."""
-        with apart():
+        """Multiply [W b].grad by both inverses. This equals sum v~' x~ and also covers tied weights."""
+        with outside_repeated_region():
             self._precondition()
-            found, self._of_weight = self._of_weight, None
-            if found is None:
+            pending, self._weight_terms = self._weight_terms, None
+            if pending is None:
                 return gradient
-            inverse_in, inverse_out, of_bias = found
-            whole = gradient.to(self._precision)
+            inverse_in, inverse_out, bias_grad = pending
+            augmented = gradient.to(self._compute_dtype)
             if self._has_bias:
-                whole = torch.cat([whole, of_bias[:, None]], 1)
-            natural = inverse_in(inverse_out(whole.T).T)
+                augmented = torch.cat([augmented, bias_grad[:, None]], 1)
+            natural = inverse_in(inverse_out(augmented.T).T)
             return self._hold(natural[:, : gradient.shape[1]].to(gradient.dtype))
 
     @torch.no_grad()
     def _bias_gradient(self, gradient: Tensor) -> Tensor:
-        with apart():
+        with outside_repeated_region():
             self._precondition()
-            found, self._of_bias = self._of_bias, None
-            return gradient if found is None else self._hold(found.to(gradient.dtype))
+            pending, self._natural_bias_grad = self._natural_bias_grad, None
+            return gradient if pending is None else self._hold(pending.to(gradient.dtype))
 
     def _hold(self, gradient: Tensor) -> Tensor:
         self._held.append(gradient)
@@ -233,33 +238,33 @@ class _Affine:
     def close(self) -> None:
         for hook in self._hooks:
             hook.remove()
-        _natural.discard(self._module)
+        _preconditioned_layers.discard(self._module)
 
 
-class NaturalLayers:
-    """Makes the gradients of a model's linear layers natural, in every backward until `close`.
+class ModelPreconditioner:
+    """Turns the gradients of a model's linear layers into natural gradients until `close` is called.
 
     Args:
-        model: its `nn.Linear` modules that the optimizer trains are taken.
-        optimizer: whose learning rates bound the change.
+        model: Model whose `nn.Linear` modules are preconditioned, if the optimizer trains them.
+        optimizer: Optimizer whose learning rates are used to enforce `max_change`.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, settings: Settings) -> None:
+    def __init__(self, model: nn.Module, optimizer: Optimizer, options: NaturalGradientOptions) -> None:
         self._layers = []
-        for module, index in _trained(model, optimizer):
-            if module in _natural:
+        for module, index in _trained_linear_layers(model, optimizer):
+            if module in _preconditioned_layers:
                 self.close()
                 raise StrategyError(
                     "the gradients of this model are natural already.\n"
                     "  leave out NaturalGradient, or give the strategy natural_gradient=false"
                 )
-            self._layers.append(_Affine(module, settings, partial(_group, optimizer, index)))
+            self._layers.append(_LinearPreconditioner(module, options, partial(_param_group, optimizer, index)))
 
     def __len__(self) -> int:
         return len(self._layers)
 
     def state_dict(self) -> list[list[dict[str, Any]]]:
-        """Of each layer, in the model's order."""
+        """Return each layer's Fisher estimates, in module order."""
         return [layer.state_dict() for layer in self._layers]
 
     def load_state_dict(self, state: Sequence[Sequence[dict[str, Any]]]) -> None:
@@ -267,40 +272,41 @@ class NaturalLayers:
             layer.load_state_dict(saved)
 
     def close(self) -> None:
-        """From now on gradients are plain again."""
+        """Remove the hooks, restoring plain gradients."""
         for layer in self._layers:
             layer.close()
 
 
-def _trained(model: nn.Module, optimizer: Optimizer) -> Iterator[tuple[nn.Linear, int]]:
-    """Each linear layer with the number of its weight's parameter group."""
+def _trained_linear_layers(model: nn.Module, optimizer: Optimizer) -> Iterator[tuple[nn.Linear, int]]:
+    """Yield each trained linear layer with the index of its weight's parameter group."""
     groups = {id(p): index for index, group in enumerate(optimizer.param_groups) for p in group["params"]}
     for module in model.modules():
         if isinstance(module, nn.Linear) and module.weight.requires_grad and id(module.weight) in groups:
             yield module, groups[id(module.weight)]
 
 
-def _group(optimizer: Optimizer, index: int) -> dict[str, Any]:
-    """Asked each time, as an optimizer that loads a state makes new ones."""
+def _param_group(optimizer: Optimizer, index: int) -> dict[str, Any]:
+    """Look up a parameter group. It cannot be cached, because `load_state_dict` replaces the groups."""
     group: dict[str, Any] = optimizer.param_groups[index]
     return group
 
 
-class NaturalGradient(Facade):
-    """An optimizer that takes its steps with natural gradients of all linear layers, alone or given to `attach`.
+class NaturalGradient(OptimizerWrapper):
+    """Optimizer wrapper that uses natural gradients for all linear layers, with or without `attach`.
 
-    Other parameters take the plain steps of the wrapped optimizer. From here on every backward of the model makes
-    natural gradients, until `close`. Losses are means over the samples. A gradient scaler multiplies what `max_change`
-    bounds: use None with one.
+    Other parameters get plain gradients. Every backward pass of the model is preconditioned until `close` is called.
+    The loss must be a mean over the samples.
 
     Args:
-        optimizer: takes the steps; SGD in the paper.
-        model: what is trained.
-        rank_in, rank_out: directions that are told apart in inputs and in derivatives of outputs; 1 or more.
-        alpha: smoothing, 0 or more; plain gradients for a very large one.
-        max_change: how far a layer's weights may move in a step, for each row in the batch; above 0, None: no bound.
+        optimizer: The optimizer to wrap; SGD in the paper.
+        model: The model being trained.
+        rank_in, rank_out: Rank of the Fisher estimates for inputs and output gradients, at least 1.
+        alpha: Smoothing, at least 0. A very large value gives plain gradients.
+        max_change: Positive bound on a layer's change per step and per row of the batch, or None. Use None with a
+            gradient scaler, which scales the bounded quantity.
 
-    Raises StrategyError where the model's gradients are natural already, or no linear layer is trained.
+    Raises:
+        StrategyError: If an option is out of range, the model is already preconditioned, or no linear layer is trained.
 
     Example:
         optimizer = NaturalGradient(torch.optim.SGD(model.parameters(), lr=0.1), model)
@@ -324,8 +330,8 @@ class NaturalGradient(Facade):
                 f"rank_in={rank_in}, rank_out={rank_out}, alpha={alpha}, max_change={max_change} cannot be; "
                 "give ranks of 1 or more, an alpha of 0 or more and a max_change above 0, or None"
             )
-        settings = Settings(rank_in=rank_in, rank_out=rank_out, alpha=alpha, max_change=max_change)
-        self.layers = NaturalLayers(model, optimizer, settings)
+        options = NaturalGradientOptions(rank_in=rank_in, rank_out=rank_out, alpha=alpha, max_change=max_change)
+        self.layers = ModelPreconditioner(model, optimizer, options)
         if not len(self.layers):
             raise StrategyError(
                 "the optimizer trains no nn.Linear of this model, so that all its gradients would be plain.\n"
@@ -334,15 +340,15 @@ class NaturalGradient(Facade):
 
     @property
     def optimizer(self) -> Optimizer:
-        """The wrapped one, which `attach` looks for."""
+        """The wrapped optimizer, which `attach` looks for."""
         return self.wrapped
 
     def state_dict(self) -> dict[str, Any]:
-        """That of the wrapped optimizer, with the estimates beside it."""
+        """Return the wrapped optimizer's state together with the Fisher estimates."""
         return {**self.wrapped.state_dict(), "natural_gradient": self.layers.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Also of the wrapped optimizer alone: the estimates then begin anew."""
+        """Load a state. Given a plain optimizer's state, the Fisher estimates are not restored."""
         rest = dict(state_dict)
         estimates = rest.pop("natural_gradient", None)
         self.wrapped.load_state_dict(rest)
@@ -350,5 +356,5 @@ class NaturalGradient(Facade):
             self.layers.load_state_dict(estimates)
 
     def close(self) -> None:
-        """The model's gradients are plain again."""
+        """Remove the hooks, restoring plain gradients."""
         self.layers.close()

@@ -1,4 +1,4 @@
-"""Gear: the model is split into gears, each of which is trained at a speed of its own.
+"""Gear training: splits the model into sections (gears) that are updated at different rates.
 
     meshed, two gears, R micro-batches x_1 .. x_R to a revolution, speeds 1-R:
       bottom A:  for j = 1..R:  h_j = f_A(x_j; w_A),  send h_j
@@ -6,16 +6,16 @@
       bottom A:  G_A = (1/R) sum_j (dh_j/dw_A)^T g_j;  w_A <- opt_A(w_A, G_A)
     speeds R-1, the reverse:  A updates after each g_j; B once, with the mean of its R gradients
     K gears:     gear k updates after micro-batches floor(u * R / s_k), u = 1 .. s_k, R = max_k s_k; s_k = 0: never
-    replay:      the top gear goes `replay` times more over the R activations that it has; nothing is sent for it
-    free:        no gear waits for the end of a revolution; see `geartrain.strategies.model_parallel.gear.free`
+    replay:      the top gear makes `replay` extra passes over its R stored activations, without communication
+    free:        no gear waits for the end of a revolution; see `geartrain.strategies.model_parallel.gear.async_workers`
 
-Each g_j is taken at w_B before its own update. A sees no staleness with speed 1, and B at R successive versions. A step
-is a revolution, whose R micro-batches are the global batch, cut into R: so a step has as many samples as any other
-method's. Means over micro-batches count samples where these differ in size.
+Each g_j is computed before B's own update. With speed 1, A has no staleness and sees R successive versions of B. A
+revolution is one training step: its R micro-batches make up the global batch, so a step has as many samples as with any
+other strategy. Means over micro-batches are weighted by sample count.
 
-All that the paper's abstract says is that the model is split and its parts are trained separately, at different speeds.
-Everything else here is chosen by us: what a speed is, both ways of meshing, replay, stash, the bound on staleness, the
-mailbox, the choice of speed and cut. In `ratios.py` and `Plan` another reading of speeds finds its place.
+The paper's abstract says only that the model is split and its sections are trained separately, at different speeds.
+Everything else is our design: the definition of speed, both modes, replay, weight stashing, the staleness bound, the
+mailbox, and the choice of speeds and split points. To define speeds differently, change `GearPlan` in `planning.py`.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from typing import Annotated, Literal
 import torch
 
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.models.tracing.sequential import parts_of
-from geartrain.models.tracing.tracer import on_meta
+from geartrain.models.tracing.sequential import sequential_blocks
+from geartrain.models.tracing.tracer import copy_to_meta
 from geartrain.perf.capture.accounting import uncharged
-from geartrain.perf.workload.spec import Part
-from geartrain.perf.workload.stages import apart, chain
+from geartrain.perf.workload.spec import Block
+from geartrain.perf.workload.stages import as_block_chain, merge_tied_blocks
 from geartrain.strategies import papers
-from geartrain.strategies.model_parallel.gear import ratios
+from geartrain.strategies.model_parallel.gear import planning
+from geartrain.strategies.model_parallel.gear.async_workers import AsyncBottomWorker, AsyncGearLimits, AsyncTopWorker
 from geartrain.strategies.model_parallel.gear.cost import GearCost
-from geartrain.strategies.model_parallel.gear.free import FreeBottom, Freedom, FreeTop
-from geartrain.strategies.model_parallel.gear.turns import Machine, MeshedWorker
+from geartrain.strategies.model_parallel.gear.stage_runner import GearLayout, SyncGearWorker
 from geartrain.training.authoring import (
     Context,
     Count,
     Equivalence,
-    Needs,
     Range,
+    Requirements,
     Roles,
     Strategy,
     StrategyError,
@@ -53,15 +53,15 @@ from geartrain.training.authoring import (
 
 @dataclass(frozen=True, kw_only=True)
 class Gear(Strategy):
-    """The model in gears that turn at speeds of their own.
+    """Splits the model into consecutive sections (gears), each updated at its own rate.
 
-        w_k <- opt_k(w_k, mean of gradients since its last update),   s_k times in a revolution
+        w_k <- opt_k(w_k, mean of gradients since its last update),   s_k times per revolution (one training step)
 
     Args:
         gears: number of gears K, 2 to 1024.
-        cuts: "even": each gear has as many parts of the task's `cuts()`, lower gears one more; "measured": the cuts
-            with which the busiest gear has the least work; or the first part of each gear except the bottom one:
-            `hidden`, `body+head`.
+        split_points: "even": all gears get equally many blocks of the task's `split_points()`, and lower gears the
+            remainder; "measured": the split that minimizes the work of the busiest gear; or the first block of each
+            gear except the bottom one: `hidden`, `body+head`.
         speeds: updates of each gear per revolution, bottom first, like `1-4`, `4-1` (the reverse), `1-2-4`; none: 1 for
             all. `0-1` trains a head on fixed features. "measured": 1, but the top gear has the speed and replay that
             balance the gears.
@@ -75,14 +75,16 @@ class Gear(Strategy):
         stash: a gear below the top one keeps its old parameters for micro-batches in flight while it updates. Off:
             meshed, it lets nothing pass until an update is done; free, it repeats forward with the current parameters
             when a gradient arrives.
-        staleness: free: the top gear discards activations that are more than this many updates old (tau).
-        capacity: free: number Q of micro-batches in flight, and of buffered ones for replay; none: two revolutions.
+        max_staleness: free: the top gear discards activations that are more than this many updates old (tau).
+        max_in_flight: free: number Q of micro-batches in flight, and of buffered ones for replay; none: two
+            revolutions.
         max_scale: the learning rate of a gear is that of the task, times the number of micro-batches in its update, but
             at most times this; 1: off.
 
-    Costs, per revolution, for h bytes of a micro-batch's activations at a cut: R h up and R h down in R messages each
-    way, if gears have one worker each; targets and parameters do not travel. Where nothing below a cut is trained,
-    nothing comes down. A gear of n workers makes s_k all-reduces of its own parameters. At the end each is broadcast.
+    Costs, per revolution, for h bytes of activations per micro-batch at a split point: R h forward and R h backward, in
+    R messages each way, if each gear has one worker. Targets and parameters are not sent. No gradients are sent back if
+    nothing below the split point is trained. A gear with several workers all-reduces its gradients s_k times. At the
+    end, each gear's parameters are broadcast.
 
         T = period of: A forward R times, then backward as gradients come; B forward and backward as activations come
           <= a_f + max(R (a_f + a_b), R b) + a_b,   a_f, a_b of A and b of B for a micro-batch;  A holds R graphs
@@ -100,8 +102,10 @@ class Gear(Strategy):
     name = "gear"
     paper = papers.GEAR_TRAINING
     effect = "asynchronous"
-    needs = Needs(lanes=True, ordered_model=True, modules=True)
-    no_loop = "it cuts the model into parts that step at speeds of their own; a loop steps with all of it"
+    requirements = Requirements(background_tasks=True, sequential_model=True, modules=True)
+    attach_unsupported_reason = (
+        "it cuts the model into parts that step at speeds of their own; a loop steps with all of it"
+    )
 
     gears: Annotated[int, Range(2, 1024)] = 2
     split_points: str = "even"
@@ -116,21 +120,21 @@ class Gear(Strategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        ratios.check(self._settings)
+        planning.check_options(self._plan_options)
         if self.mode == "free" and self.gears != 2:
             raise StrategyError(
                 f"gear: mode=free is defined for two gears, not {self.gears}; use gears=2 or mode=meshed"
             )
 
     @property
-    def _settings(self) -> ratios.Settings:
+    def _plan_options(self) -> planning.GearOptions:
         speeds = self.speeds or "-".join(["1"] * self.gears)
-        return ratios.Settings(
-            gears=self.gears, cuts=self.split_points, speeds=speeds, workers=self.workers, replay=self.replay
+        return planning.GearOptions(
+            gears=self.gears, split_points=self.split_points, speeds=speeds, workers=self.workers, replay=self.replay
         )
 
     def roles(self, num_workers: int) -> Roles:
-        ratios.check_workers(self._settings, num_workers)
+        planning.check_workers(self._plan_options, num_workers)
         if self.mode == "free" and num_workers > 2:
             raise StrategyError(
                 f"gear: mode=free has one worker for each of its two gears, and there are {num_workers}.\n"
@@ -146,23 +150,27 @@ class Gear(Strategy):
             model = task.model(ctx.seed)
             example = task.batches(rank=0, num_workers=1, batch=2, seed=0).take().inputs
             inputs = torch.empty((2, *example.shape[1:]), dtype=example.dtype, device="meta")
-            parts = apart(parts_of(task, on_meta(model), inputs))
-        self._check_parts(parts, task.name)
+            blocks = merge_tied_blocks(sequential_blocks(task, copy_to_meta(model), inputs))
+        self._check_blocks(blocks, task.name)
         dtype = next(p.dtype for p in model.parameters() if p.requires_grad)
         self.roles(ctx.num_workers)
-        plan = ratios.plan_of(self._settings, parts, ctx.num_workers, lambda: ratios.measure(ctx, task, parts, dtype))
-        machine = Machine(plan=plan, parts=parts, dtype=dtype, stash=self.stash, max_scale=self.max_scale)
+        plan = planning.make_plan(
+            self._plan_options, blocks, ctx.num_workers, lambda: planning.measure_times(ctx, task, blocks, dtype)
+        )
+        layout = GearLayout(plan=plan, blocks=blocks, dtype=dtype, stash=self.stash, max_scale=self.max_scale)
         if self.mode == "meshed" or ctx.num_workers == 1:
-            return MeshedWorker(ctx, task, machine)
+            return SyncGearWorker(ctx, task, layout)
         if ctx.meta:
             raise StrategyError("mode=free depends on when messages arrive, so it cannot be simulated for timing only")
-        freedom = Freedom(
-            staleness=self.max_staleness, capacity=self.max_in_flight or 2 * plan.beats, replay=plan.replay
+        limits = AsyncGearLimits(
+            max_staleness=self.max_staleness,
+            max_in_flight=self.max_in_flight or 2 * plan.num_microbatches,
+            replay=plan.replay,
         )
-        return (FreeBottom if ctx.rank == 0 else FreeTop)(ctx, task, machine, freedom)
+        return (AsyncBottomWorker if ctx.rank == 0 else AsyncTopWorker)(ctx, task, layout, limits)
 
-    def _check_parts(self, parts: Sequence[Part], name: str) -> None:
-        if not parts:
+    def _check_blocks(self, blocks: Sequence[Block], name: str) -> None:
+        if not blocks:
             raise StrategyError(
                 f"gear splits a model that is an ordered list of parts, and {name!r} does not say that it is.\n"
                 "  give the task's `cuts()`: the names of its submodules in order"
@@ -174,22 +182,29 @@ class Gear(Strategy):
             Equivalence(Gear(mode="free", max_staleness=0, max_in_flight=1), "equals", Gear(), num_workers=2),
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        workload = chain(workload)
-        self._check_parts(workload.parts if len(workload.parts) > 1 else (), workload.name)
-        self.roles(place.num_workers)
-        parts = GearCost(workload, place, batch, model)
-        plan = ratios.plan_of(self._settings, workload.parts, place.num_workers, parts.times)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        workload = as_block_chain(workload)
+        self._check_blocks(workload.blocks if len(workload.blocks) > 1 else (), workload.name)
+        self.roles(placement.num_workers)
+        cost_model = GearCost(workload, placement, batch, compute_model)
+        plan = planning.make_plan(self._plan_options, workload.blocks, placement.num_workers, cost_model.times)
         notes = []
-        if self._settings.measured:
-            notes.append(f"chosen by these times: {describe(plan, workload.parts)}; a run measures its own")
-        free = self.mode == "free" and place.num_workers == 2
-        return parts.cost(plan, stash=self.stash, free=self.max_in_flight or 2 * plan.beats if free else 0, notes=notes)
+        if self._plan_options.needs_measurement:
+            notes.append(f"chosen by these times: {describe_plan(plan, workload.blocks)}; a run measures its own")
+        free = self.mode == "free" and placement.num_workers == 2
+        return cost_model.cost(
+            plan,
+            stash=self.stash,
+            max_in_flight=self.max_in_flight or 2 * plan.num_microbatches if free else 0,
+            notes=notes,
+        )
 
 
-def describe(plan: ratios.Plan, parts: Sequence[Part]) -> str:
-    """A plan in words."""
-    names = ["+".join(name for index in own for name in parts[index].modules) for own in plan.parts]
+def describe_plan(plan: planning.GearPlan, blocks: Sequence[Block]) -> str:
+    """Return a readable summary of each gear's modules, speed and workers."""
+    names = ["+".join(name for index in indices for name in blocks[index].modules) for indices in plan.blocks]
     gears = [
         f"{name} at speed {speed} on {len(workers)} worker(s)"
         for name, speed, workers in zip(names, plan.speeds, plan.workers, strict=True)

@@ -1,12 +1,12 @@
-"""What a revolution of gears costs: bytes exactly, time by following every station through its micro-batches.
+"""Cost of a gear training step: exact traffic, and time from tracing each stage's micro-batches.
 
-    forward of j in station s ends     at max(station free, h_j there) + f_s
-    h_j is above                       at max(that, wire free) + n_j h / B + alpha,   the wire being free alpha earlier
-    backward of j in station s ends    at max(station free, g_j there) + b_s  (+ update and all-reduce where it is due)
+    forward of j in stage s ends     at max(stage free, h_j received) + f_s
+    h_j reaches the next stage       at max(that, link free) + n_j h / B + alpha;   the link is free alpha earlier
+    backward of j in stage s ends    at max(stage free, g_j received) + b_s  (+ update and all-reduce if due)
 
-Messages of a mesh are taken to leave one after another; where wires are so slow that several travel at once, they share
-them, and the first ones come later than this says. Stations go on to the next revolution as soon as they can; the time
-of a step is the period of that. With one worker to a gear, free wires and speeds 1-R it is at most
+Messages between two stages are assumed to be sent one after another. On links so slow that several are in flight, they
+share the bandwidth and the first ones arrive later than predicted. Stages start the next step as soon as they can, and
+the step time is the resulting period. With one worker per gear, no communication cost and speeds 1-R, it is at most
 
     T = a_f + max(R (a_f + a_b), R b) + a_b
 
@@ -22,369 +22,404 @@ from functools import cached_property
 from itertools import pairwise
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ComputeModel, Cost, Placement, Traffic, Work, Workload
-from geartrain.perf.comm.on_topology import native_collective, transfer_time
+from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
+from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
 from geartrain.perf.compute.compute import step_times
-from geartrain.perf.workload.spec import UNUSED, Layer, Parameter
-from geartrain.strategies.model_parallel.gear.mesh import overlaps, rows_of
-from geartrain.strategies.model_parallel.gear.ratios import Plan, Times
+from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec
+from geartrain.strategies.model_parallel.gear.components import overlapping_peers, sample_range
+from geartrain.strategies.model_parallel.gear.planning import GearPlan, GearTimes
 
-_HEADER = 24
-_REVOLUTIONS = 6  # after a few, one is as long as the next
+_HEADER_BYTES = 24
+_SIMULATED_STEPS = 6  # enough to reach the steady state
 
 
 @dataclass(frozen=True)
-class _Times:
-    """Seconds of a station for one micro-batch."""
+class _MicrobatchTimes:
+    """Forward and backward seconds of a stage for one micro-batch."""
 
     forward: float
     backward: float
 
 
 class GearCost:
-    """The closed form for one workload on one placement."""
+    """Analytical cost model of gear training for one workload and placement."""
 
-    def __init__(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> None:
-        self._workload, self._place, self._batch, self._model = workload, place, batch, model
-        self._layers = self._of_parts()
+    def __init__(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> None:
+        self._workload, self._placement, self._batch, self._compute_model = workload, placement, batch, compute_model
+        self._layers = self._layers_by_block()
 
-    def _of_parts(self) -> list[list[Layer]]:
-        """The layers of each part; what lies between two, and the loss, belongs to the one before."""
-        parts = self._workload.parts
-        found: list[list[Layer]] = [[] for _ in parts]
+    def _layers_by_block(self) -> list[list[Layer]]:
+        """Group layers by block. The loss and layers between blocks belong to the preceding block."""
+        blocks = self._workload.blocks
+        layers_by_block: list[list[Layer]] = [[] for _ in blocks]
         current = 0
         for layer in self._workload.layers:
             if layer.name != UNUSED:
-                current = next((k for k, part in enumerate(parts) if part.holds(layer.name)), current)
-                found[current if layer.name != "(loss)" else -1].append(layer)
-        return found
+                current = next((k for k, block in enumerate(blocks) if block.contains(layer.name)), current)
+                layers_by_block[current if layer.name != "(loss)" else -1].append(layer)
+        return layers_by_block
 
-    def times(self) -> Times:
-        """What a plan is chosen by, as `ratios.measure` finds it in a run, on eight samples."""
+    def times(self) -> GearTimes:
+        """Estimate the planning times that `planning.measure_times` measures in a run, for eight samples."""
         samples = 8
-        per_part = [sum(self._seconds(layers, 0, samples)) for layers in self._layers]
-        mesh = [0.0] * len(per_part)
-        if self._place.num_workers > 1:
-            sizes = [samples * part.numel * part.element_size for part in self._workload.parts]
-            mesh = [
-                transfer_time(self._place, [(0, 1, size)]) + transfer_time(self._place, [(1, 0, size)])
+        per_block = [sum(self._seconds(layers, 0, samples)) for layers in self._layers]
+        boundary = [0.0] * len(per_block)
+        if self._placement.num_workers > 1:
+            sizes = [samples * block.numel * block.element_size for block in self._workload.blocks]
+            boundary = [
+                transfer_time(self._placement, [(0, 1, size)]) + transfer_time(self._placement, [(1, 0, size)])
                 for size in sizes
             ]
-        return Times(parts=per_part, mesh=mesh)
+        return GearTimes(blocks=per_block, round_trips=boundary)
 
     @cached_property
-    def _places(self) -> dict[int, int]:
-        """Object of a layer -> its place in the workload; to compare layers takes long."""
+    def _layer_indices(self) -> dict[int, int]:
+        """Map from `id(layer)` to its index in the workload, because comparing layers is slow."""
         return {id(layer): at for at, layer in enumerate(self._workload.layers)}
 
     def _seconds(self, layers: Sequence[Layer], rank: int, samples: int) -> tuple[float, float]:
-        """Forward and backward of some layers on a rank's device."""
-        times = step_times(self._workload, self._place.device(rank), samples, self._model)
-        at = [self._places[id(layer)] for layer in layers]
-        speed = self._place.speed(rank)
+        """Return the forward and backward seconds of `layers` on a rank's device."""
+        times = step_times(self._workload, self._placement.device(rank), samples, self._compute_model)
+        at = [self._layer_indices[id(layer)] for layer in layers]
+        speed = self._placement.speed(rank)
         return sum(times.forward[k] for k in at) / speed, sum(times.backward[k] for k in at) / speed
 
-    def cost(self, plan: Plan, *, stash: bool, free: int, notes: Sequence[str]) -> Cost:
-        """Of a plan.
+    def cost(self, plan: GearPlan, *, stash: bool, max_in_flight: int, notes: Sequence[str]) -> Cost:
+        """Return the cost of one step under `plan`.
 
         Args:
-            stash: see `Gear`.
-            free: Q of free gears; 0: they are meshed.
+            stash: Whether weights are stashed; see `Gear`.
+            max_in_flight: Limit Q on micro-batches in flight in free mode; 0 for meshed mode.
         """
-        turn = _Revolution(self, plan, stash=stash)
+        timeline = _StepTimeline(self, plan, stash=stash)
         # Free gears replay only while they have nothing else to do.
-        compute = max(turn.busy(index, replay=not free) for index in range(len(plan.stations)))
-        if free:
-            crossing = 2 * sum(turn.crossing(0))
-            around = len(turn.sizes) * (sum(t.forward + t.backward for t in turn.station_times(0)) + crossing) / free
-            period, apart = max(compute, around), compute
+        compute = max(timeline.busy_time(index, replay=not max_in_flight) for index in range(len(plan.stages)))
+        if max_in_flight:
+            crossing = 2 * sum(timeline.boundary_time(0))
+            latency_bound = (
+                len(timeline.sizes)
+                * (sum(t.forward + t.backward for t in timeline.stage_times(0)) + crossing)
+                / max_in_flight
+            )
+            period, period_without_network = max(compute, latency_bound), compute
             notes = [
                 *notes,
                 "free gears: an estimate, from the busiest gear and from how many messages may be in flight",
             ]
         else:
-            period, apart = turn.period(wires=True), turn.period(wires=False)
-        exposed = max(0.0, period - apart)
-        wires = sum(len(turn.sizes) * sum(turn.crossing(mesh)) for mesh in range(len(plan.stations) - 1))
+            period, period_without_network = (
+                timeline.period(include_network=True),
+                timeline.period(include_network=False),
+            )
+        exposed = max(0.0, period - period_without_network)
+        comm_seconds = sum(
+            len(timeline.sizes) * sum(timeline.boundary_time(boundary)) for boundary in range(len(plan.stages) - 1)
+        )
         return Cost(
             compute=compute,
             exposed_communication=exposed,
-            wait=max(0.0, apart - compute),
-            hidden_communication=max(0.0, wires - exposed),
-            sent=self._sent(plan, turn, free=bool(free)),
-            memory=self._memory(plan, turn),
+            wait=max(0.0, period_without_network - compute),
+            hidden_communication=max(0.0, comm_seconds - exposed),
+            sent=self._traffic(plan, timeline, free=bool(max_in_flight)),
+            memory=self._memory(plan, timeline),
             notes=tuple(notes),
         )
 
-    def parameters(self, gears: Sequence[int], plan: Plan) -> list[Parameter]:
-        """Trainable tensors of some gears."""
-        modules = [self._workload.parts[index] for gear in gears for index in plan.parts[gear]]
-        return [p for p in self._workload.parameters if any(part.holds(p.name) for part in modules)]
+    def parameters(self, gears: Sequence[int], plan: GearPlan) -> list[ParameterSpec]:
+        """Return the trainable parameters of the given gears."""
+        modules = [self._workload.blocks[index] for gear in gears for index in plan.blocks[gear]]
+        return [p for p in self._workload.parameters if any(block.contains(p.name) for block in modules)]
 
-    def trained(self, gear: int, plan: Plan) -> list[Parameter]:
-        """Those that a gear updates."""
+    def updated_parameters(self, gear: int, plan: GearPlan) -> list[ParameterSpec]:
+        """Return the parameters that a gear updates, which is none at speed 0."""
         return self.parameters([gear], plan) if plan.speeds[gear] else []
 
-    def _sent(self, plan: Plan, turn: _Revolution, *, free: bool) -> tuple[Traffic, ...]:
-        sent = [Traffic()] * self._place.num_ranks
-        for index in range(len(plan.stations) - 1):
-            lower, upper = turn.workers(index), turn.workers(index + 1)
-            size = turn.row_bytes(index)
-            for count in turn.sizes:
-                pieces = [(rank, *piece) for rank in lower for piece in overlaps(count, lower, upper, rank)]
+    def _traffic(self, plan: GearPlan, timeline: _StepTimeline, *, free: bool) -> tuple[Traffic, ...]:
+        sent = [Traffic()] * self._placement.num_ranks
+        for index in range(len(plan.stages) - 1):
+            lower, upper = timeline.workers(index), timeline.workers(index + 1)
+            size = timeline.row_bytes(index)
+            for count in timeline.sizes:
+                pieces = [(rank, *piece) for rank in lower for piece in overlapping_peers(count, lower, upper, rank)]
                 for rank, other, rows in pieces:
-                    length = turn.sizes[0] * size + _HEADER if free else (rows.stop - rows.start) * size
+                    length = timeline.sizes[0] * size + _HEADER_BYTES if free else (rows.stop - rows.start) * size
                     message = Traffic(nbytes=length, messages=1)
                     sent[rank] += message
-                    if free or turn.comes_down(index):
+                    if free or timeline.receives_gradients(index):
                         sent[other] += message
         for gear, workers in enumerate(plan.workers):
-            for _ in range(turn.updates(gear) if len(workers) > 1 else 0):
+            for _ in range(timeline.updates(gear) if len(workers) > 1 else 0):
                 _, each = self.all_reduce(gear, plan)
                 for rank, traffic in zip(workers, each, strict=True):
                     sent[rank] += traffic
         return tuple(sent)
 
-    def all_reduce(self, gear: int, plan: Plan) -> tuple[float, tuple[Traffic, ...]]:
-        """Seconds and traffic of summing a gear's gradients over its workers."""
+    def all_reduce(self, gear: int, plan: GearPlan) -> tuple[float, tuple[Traffic, ...]]:
+        """Return the seconds and per-rank traffic of all-reducing a gear's gradients."""
         size, workers = self._workload.element_size, plan.workers[gear]
-        nbytes = sum(p.numel for p in self.trained(gear, plan)) * size
+        nbytes = sum(p.numel for p in self.updated_parameters(gear, plan)) * size
         if not nbytes or len(workers) == 1:
             return 0.0, (Traffic(),) * len(workers)
-        return native_collective(self._place, "all_reduce", nbytes, size, workers)
+        return native_collective_cost(self._placement, "all_reduce", nbytes, size, workers)
 
-    def updating(self, gear: int, plan: Plan) -> float:
-        """Seconds of one update of a gear's worker, its all-reduce included."""
-        own, rank = self.trained(gear, plan), plan.workers[gear][0]
+    def update_time(self, gear: int, plan: GearPlan) -> float:
+        """Return the seconds of one update of a gear, including its all-reduce."""
+        own, rank = self.updated_parameters(gear, plan), plan.workers[gear][0]
         numel = sum(p.numel for p in own)
         if not numel:
             return 0.0
-        seconds = cost_terms.update_time(self._place, rank, numel, len(own), self._workload, self._model)
+        seconds = cost_terms.update_time(self._placement, rank, numel, len(own), self._workload, self._compute_model)
         if len(plan.workers[gear]) > 1:
-            seconds += self.moving(rank, 2 * numel, 1) + self.all_reduce(gear, plan)[0]
+            seconds += self.memory_time(rank, 2 * numel, 1) + self.all_reduce(gear, plan)[0]
         return seconds
 
-    def moving(self, rank: int, numel: float, kernels: int) -> float:
-        """Seconds in which a rank reads or writes so many elements in so many kernels."""
+    def memory_time(self, rank: int, numel: float, kernels: int) -> float:
+        """Return the seconds that a rank needs to read or write `numel` elements in `kernels` kernels."""
         nbytes = numel * self._workload.element_size
-        work = Work("move", 0.0, nbytes, self._workload.dtype, kernels)
-        return cost_terms.work_time(work, self._place, rank, self._model) if kernels else 0.0
+        work = OpCost("move", 0.0, nbytes, self._workload.dtype, kernels)
+        return cost_terms.op_time(work, self._placement, rank, self._compute_model) if kernels else 0.0
 
-    def seconds(self, gear: int, plan: Plan, count: int, *, hands_down: bool) -> _Times:
-        """Of one worker of a gear for a micro-batch of `count` samples.
+    def microbatch_times(self, gear: int, plan: GearPlan, count: int, *, needs_input_grad: bool) -> _MicrobatchTimes:
+        """Return the times of a gear's slowest worker for a micro-batch of `count` samples.
 
         Args:
-            hands_down: it computes the gradient of what went in: taken to be half of its first layer's backward, as in
-                products and convolutions.
+            needs_input_grad: Whether the gear computes its input gradient. This is assumed to be half of its first
+                layer's backward, as for matmuls and convolutions.
         """
-        workers, found = plan.workers[gear], list[tuple[float, float]]()
-        layers = [layer for index in plan.parts[gear] for layer in self._layers[index]]
+        workers, times = plan.workers[gear], list[tuple[float, float]]()
+        layers = [layer for index in plan.blocks[gear] for layer in self._layers[index]]
         first = [layer for layer in layers if layer.parameters][:1]
-        learns = hands_down or bool(self.trained(gear, plan))
+        runs_backward = needs_input_grad or bool(self.updated_parameters(gear, plan))
         for rank in workers:
-            rows = len(rows_of(count, workers, rank))
+            rows = len(sample_range(count, workers, rank))
             forward, backward = self._seconds(layers, rank, rows) if rows else (0.0, 0.0)
-            if gear and not hands_down and rows:
+            if gear and not needs_input_grad and rows:
                 backward -= self._seconds(first, rank, rows)[1] / 2
-            found.append((forward, backward * learns))
-        return _Times(max(f for f, _ in found), max(b for _, b in found))
+            times.append((forward, backward * runs_backward))
+        return _MicrobatchTimes(max(f for f, _ in times), max(b for _, b in times))
 
-    def travelling(self, plan: Plan, lower: range, upper: range, count: int, size: int) -> tuple[float, float]:
-        """Seconds in which a micro-batch fills the wires of a mesh, and what it takes beside that to arrive."""
+    def boundary_transfer_time(
+        self, plan: GearPlan, lower: range, upper: range, count: int, size: int
+    ) -> tuple[float, float]:
+        """Return the transmission time and latency, in seconds, of a micro-batch between two stages."""
         flows = [
             (rank, other, (rows.stop - rows.start) * size)
             for rank in lower
-            for other, rows in overlaps(count, lower, upper, rank)
+            for other, rows in overlapping_peers(count, lower, upper, rank)
         ]
-        latency = max((self._place.route(source, target).latency for source, target, _ in flows), default=0.0)
-        return max(0.0, transfer_time(self._place, flows) - latency), latency
+        latency = max((self._placement.route(source, target).latency for source, target, _ in flows), default=0.0)
+        return max(0.0, transfer_time(self._placement, flows) - latency), latency
 
-    def _memory(self, plan: Plan, turn: _Revolution) -> dict[str, int]:
-        """On the worker that needs most; the whole model is there, the rest for its own gears."""
-        workload, found = self._workload, dict[str, int]()
-        for index, gears in enumerate(plan.stations):
-            own = sum(p.numel for gear in gears for p in self.trained(gear, plan)) * workload.element_size
-            rows = len(rows_of(turn.sizes[0], turn.workers(index), turn.workers(index)[0]))
-            held = 1 if index == len(plan.stations) - 1 else len(turn.sizes)
-            layers = [layer for gear in gears for part in plan.parts[gear] for layer in self._layers[part]]
-            here = {
+    def _memory(self, plan: GearPlan, timeline: _StepTimeline) -> dict[str, int]:
+        """Return the largest per-worker memory: the full model, plus training state for its own gears."""
+        workload, peak = self._workload, dict[str, int]()
+        for index, gears in enumerate(plan.stages):
+            trained_bytes = (
+                sum(p.numel for gear in gears for p in self.updated_parameters(gear, plan)) * workload.element_size
+            )
+            rows = len(sample_range(timeline.sizes[0], timeline.workers(index), timeline.workers(index)[0]))
+            held = 1 if index == len(plan.stages) - 1 else len(timeline.sizes)
+            layers = [layer for gear in gears for block in plan.blocks[gear] for layer in self._layers[block]]
+            stage_memory = {
                 "parameters": workload.gradient_bytes,
-                "gradients": own,
-                "optimizer": round(own * workload.optimizer_state),
+                "gradients": trained_bytes,
+                "optimizer": round(trained_bytes * workload.optimizer_state),
                 "activations": round(held * rows * sum(layer.activation for layer in layers)),
-                "mesh": len(turn.sizes) * rows * turn.row_bytes(min(index, len(plan.stations) - 2))
+                "mesh": len(timeline.sizes) * rows * timeline.row_bytes(min(index, len(plan.stages) - 2))
                 if index or held > 1
                 else 0,
             }
-            found = max(found, here, key=lambda memory: sum(memory.values()))
-        return found
+            peak = max(peak, stage_memory, key=lambda memory: sum(memory.values()))
+        return peak
 
 
-class _Revolution:
-    """The stations of a plan, micro-batch by micro-batch."""
+class _StepTimeline:
+    """Timing of a plan's stages over the micro-batches of one step."""
 
-    def __init__(self, form: GearCost, plan: Plan, *, stash: bool) -> None:
-        self._form, self._plan, self._stash = form, plan, stash
-        count = min(plan.beats, form._batch)
-        self.sizes = [len(rows_of(form._batch, range(count), beat)) for beat in range(count)]
-        self._times = [[self._of_beat(index, beat) for beat in range(count)] for index in range(len(plan.stations))]
+    def __init__(self, cost_model: GearCost, plan: GearPlan, *, stash: bool) -> None:
+        self._cost_model, self._plan, self._stash = cost_model, plan, stash
+        count = min(plan.num_microbatches, cost_model._batch)
+        self.sizes = [len(sample_range(cost_model._batch, range(count), microbatch)) for microbatch in range(count)]
+        self._times = [
+            [self._microbatch_times(index, microbatch) for microbatch in range(count)]
+            for index in range(len(plan.stages))
+        ]
 
-    def _of_beat(self, index: int, beat: int) -> _Times:
-        gears, form, plan = self._plan.stations[index], self._form, self._plan
+    def _microbatch_times(self, index: int, microbatch: int) -> _MicrobatchTimes:
+        gears, cost_model, plan = self._plan.stages[index], self._cost_model, self._plan
         each = [
-            form.seconds(gear, plan, self.sizes[beat], hands_down=bool(gear) and self._trained_below(gear))
+            cost_model.microbatch_times(
+                gear, plan, self.sizes[microbatch], needs_input_grad=bool(gear) and self._trained_below(gear)
+            )
             for gear in gears
         ]
-        forward = sum(t.forward for t in each) + (self._stashing(index) if beat == 0 else 0.0)
-        adding = sum(self._adding(gear, beat) for gear in gears)
-        # Marks of a loss that is not finite, in the gradients and in what is handed down, and the first gradient.
+        forward = sum(t.forward for t in each) + (self._stash_time(index) if microbatch == 0 else 0.0)
+        adding = sum(self._accumulate_time(gear, microbatch) for gear in gears)
+        # One kernel for each non-finite flag (parameter and input gradients), and one for the initial gradient.
         marks = 1 + len(gears) + (1 if index and self._trained_below(gears[0]) else 0)
-        marking = form.moving(plan.workers[gears[0]][0], 0.0, marks + (index == len(plan.stations) - 1))
-        learns = self._trained_below(gears[-1] + 1)
-        return _Times(forward, sum(t.backward for t in each) + (adding + marking if learns else 0.0))
+        marking = cost_model.memory_time(plan.workers[gears[0]][0], 0.0, marks + (index == len(plan.stages) - 1))
+        runs_backward = self._trained_below(gears[-1] + 1)
+        return _MicrobatchTimes(forward, sum(t.backward for t in each) + (adding + marking if runs_backward else 0.0))
 
     def _trained_below(self, gear: int) -> bool:
-        return any(self._form.trained(one, self._plan) for one in range(gear))
+        return any(self._cost_model.updated_parameters(lower_gear, self._plan) for lower_gear in range(gear))
 
-    def _stashing(self, index: int) -> float:
-        """A station below the top one copies the parameters of gears that update more than once."""
-        if not self._stash or index == len(self._plan.stations) - 1:
+    def _stash_time(self, index: int) -> float:
+        """Return the seconds that a non-final stage spends stashing weights of gears with speed above 1."""
+        if not self._stash or index == len(self._plan.stages) - 1:
             return 0.0
         seconds = 0.0
-        for gear in self._plan.stations[index]:
-            own = self._form.trained(gear, self._plan)
+        for gear in self._plan.stages[index]:
+            own = self._cost_model.updated_parameters(gear, self._plan)
             if self._plan.speeds[gear] > 1:
                 numel = 2 * sum(p.numel for p in own)
-                seconds += self._form.moving(self._plan.workers[gear][0], numel, len(own))
+                seconds += self._cost_model.memory_time(self._plan.workers[gear][0], numel, len(own))
         return seconds
 
-    def _adding(self, gear: int, beat: int) -> float:
-        """A gradient is added to those since the last update, if there are any."""
-        due = self._plan.due(gear, len(self.sizes))
-        if not due or beat == 0 or beat in due:
+    def _accumulate_time(self, gear: int, microbatch: int) -> float:
+        """Return the seconds to add a micro-batch's gradient to those accumulated since the last update."""
+        due = self._plan.update_points(gear, len(self.sizes))
+        if not due or microbatch == 0 or microbatch in due:
             return 0.0
-        own = self._form.trained(gear, self._plan)
-        return self._form.moving(self._plan.workers[gear][0], 3 * sum(p.numel for p in own), len(own))
+        own = self._cost_model.updated_parameters(gear, self._plan)
+        return self._cost_model.memory_time(self._plan.workers[gear][0], 3 * sum(p.numel for p in own), len(own))
 
     def workers(self, index: int) -> range:
-        return self._plan.workers[self._plan.stations[index][0]]
+        return self._plan.workers[self._plan.stages[index][0]]
 
     def row_bytes(self, index: int) -> int:
-        """Of one sample in the mesh above a station; 0 above the last one."""
-        if not 0 <= index < len(self._plan.stations) - 1:
+        """Return the activation bytes per sample that a stage sends on; 0 for the last stage."""
+        if not 0 <= index < len(self._plan.stages) - 1:
             return 0
-        part = self._form._workload.parts[self._plan.parts[self._plan.stations[index][-1]][-1]]
-        return part.numel * part.element_size
+        block = self._cost_model._workload.blocks[self._plan.blocks[self._plan.stages[index][-1]][-1]]
+        return block.numel * block.element_size
 
-    def comes_down(self, index: int) -> bool:
-        """Whether gradients come down to a station."""
-        return self._trained_below(self._plan.stations[index][-1] + 1)
+    def receives_gradients(self, index: int) -> bool:
+        """Return whether a stage receives gradients from the next one."""
+        return self._trained_below(self._plan.stages[index][-1] + 1)
 
     def updates(self, gear: int) -> int:
-        """In a revolution, with replay."""
-        last = gear == len(self._plan.parts) - 1
-        trained = bool(self._form.trained(gear, self._plan))
-        return trained * len(self._plan.due(gear, len(self.sizes))) * (1 + self._plan.replay * last)
+        """Return the number of updates of a gear per step, including replay."""
+        last = gear == len(self._plan.blocks) - 1
+        trained = bool(self._cost_model.updated_parameters(gear, self._plan))
+        return trained * len(self._plan.update_points(gear, len(self.sizes))) * (1 + self._plan.replay * last)
 
-    def station_times(self, beat: int) -> list[_Times]:
-        """Of all stations."""
-        return [times[beat] for times in self._times]
+    def stage_times(self, microbatch: int) -> list[_MicrobatchTimes]:
+        """Return every stage's times for one micro-batch."""
+        return [times[microbatch] for times in self._times]
 
-    def crossing(self, index: int) -> tuple[float, float]:
-        """Of the first micro-batch in the mesh above a station."""
-        return self._form.travelling(
+    def boundary_time(self, index: int) -> tuple[float, float]:
+        """Return the transmission time and latency of the first micro-batch from a stage to the next."""
+        return self._cost_model.boundary_transfer_time(
             self._plan, self.workers(index), self.workers(index + 1), self.sizes[0], self.row_bytes(index)
         )
 
-    def _replaying(self) -> float:
-        """Seconds in which the top gear goes over what it has."""
-        gear, times = len(self._plan.parts) - 1, 0.0
-        for beat, count in enumerate(self.sizes):
-            once = self._form.seconds(gear, self._plan, count, hands_down=False)
-            times += once.forward + once.backward + self._adding(gear, beat)
-        due = len(self._plan.due(gear, len(self.sizes)))
-        return self._plan.replay * (times + due * self._form.updating(gear, self._plan))
+    def _replay_time(self) -> float:
+        """Return the seconds per step that the top gear spends replaying stored activations."""
+        gear, times = len(self._plan.blocks) - 1, 0.0
+        for microbatch, count in enumerate(self.sizes):
+            once = self._cost_model.microbatch_times(gear, self._plan, count, needs_input_grad=False)
+            times += once.forward + once.backward + self._accumulate_time(gear, microbatch)
+        due = len(self._plan.update_points(gear, len(self.sizes)))
+        return self._plan.replay * (times + due * self._cost_model.update_time(gear, self._plan))
 
-    def busy(self, index: int, *, replay: bool = True) -> float:
-        """Seconds in which a station computes or sums in a revolution."""
-        gears = self._plan.stations[index]
+    def busy_time(self, index: int, *, replay: bool = True) -> float:
+        """Return the seconds per step that a stage spends computing or all-reducing."""
+        gears = self._plan.stages[index]
         own = sum(t.forward + t.backward for t in self._times[index])
-        own += sum(len(self._plan.due(gear, len(self.sizes))) * self._form.updating(gear, self._plan) for gear in gears)
-        return own + (self._replaying() if replay and index == len(self._plan.stations) - 1 else 0.0)
+        own += sum(
+            len(self._plan.update_points(gear, len(self.sizes))) * self._cost_model.update_time(gear, self._plan)
+            for gear in gears
+        )
+        return own + (self._replay_time() if replay and index == len(self._plan.stages) - 1 else 0.0)
 
-    def _program(self, index: int) -> list[tuple[str, int]]:
-        """What a station does in a revolution: ("up" or "down", micro-batch)."""
+    def _schedule(self, index: int) -> list[tuple[str, int]]:
+        """Return a stage's actions in one step, as ("up" for forward or "down" for backward, micro-batch)."""
         count, plan = len(self.sizes), self._plan
-        if index == len(plan.stations) - 1:
+        if index == len(plan.stages) - 1:
             ends = set(range(count))
         elif self._stash:
             ends = set()
         else:
-            ends = {end for gear in range(plan.stations[index][-1] + 1) for end in plan.due(gear, count)}
+            ends = {end for gear in range(plan.stages[index][-1] + 1) for end in plan.update_points(gear, count)}
         program = []
         for begin, end in pairwise(sorted({0, *ends, count})):
-            program += [("up", beat) for beat in range(begin, end)]
-            program += [("down", beat) for beat in range(begin, end)]
+            program += [("up", microbatch) for microbatch in range(begin, end)]
+            program += [("down", microbatch) for microbatch in range(begin, end)]
         return program
 
-    def period(self, *, wires: bool) -> float:
-        """Seconds from one revolution to the next, once they are alike."""
-        stations = len(self._plan.stations)
-        clock, ends = [0.0] * stations, [0.0]
-        free = {(way, mesh): 0.0 for way in ("up", "down") for mesh in range(stations)}
-        for _ in range(_REVOLUTIONS):
-            self._revolve(clock, free, wires=wires)
+    def period(self, *, include_network: bool) -> float:
+        """Return the steady-state step time in seconds."""
+        num_stages = len(self._plan.stages)
+        clock, ends = [0.0] * num_stages, [0.0]
+        link_free_times = {(direction, boundary): 0.0 for direction in ("up", "down") for boundary in range(num_stages)}
+        for _ in range(_SIMULATED_STEPS):
+            self._advance_step(clock, link_free_times, include_network=include_network)
             ends.append(max(clock))
         return ends[-1] - ends[-2]
 
-    def _revolve(self, clock: list[float], free: dict[tuple[str, int], float], *, wires: bool) -> None:
-        """Move the stations' clocks, and the times at which wires are free, over one revolution."""
+    def _advance_step(
+        self, clock: list[float], link_free_times: dict[tuple[str, int], float], *, include_network: bool
+    ) -> None:
+        """Advance the stages' clocks and the times at which links become free by one step."""
         last = len(clock) - 1
-        programs = [self._program(index) for index in range(last + 1)]
-        there: dict[tuple[str, int, int], float] = {("up", 0, beat): 0.0 for beat in range(len(self.sizes))}
-        there |= {
-            ("down", index, beat): 0.0
+        programs = [self._schedule(index) for index in range(last + 1)]
+        arrival_times: dict[tuple[str, int, int], float] = {
+            ("up", 0, microbatch): 0.0 for microbatch in range(len(self.sizes))
+        }
+        arrival_times |= {
+            ("down", index, microbatch): 0.0
             for index in range(last + 1)
-            for beat in range(len(self.sizes))
-            if index == last or not self.comes_down(index)
+            for microbatch in range(len(self.sizes))
+            if index == last or not self.receives_gradients(index)
         }
         while any(programs):
             for index, program in enumerate(programs):
-                while program and (program[0][0], index, program[0][1]) in there:
-                    way, beat = program.pop(0)
-                    clock[index] = max(clock[index], there[way, index, beat]) + self._step(index, way, beat)
-                    self._hand_on(clock[index], index, way, beat, there, free, wires=wires)
-                    clock[index] += self._updates_after(index, way, beat)
-        clock[last] += self._replaying()
+                while program and (program[0][0], index, program[0][1]) in arrival_times:
+                    direction, microbatch = program.pop(0)
+                    clock[index] = max(clock[index], arrival_times[direction, index, microbatch]) + self._compute_time(
+                        index, direction, microbatch
+                    )
+                    self._send_to_adjacent_stage(
+                        clock[index],
+                        index,
+                        direction,
+                        microbatch,
+                        arrival_times,
+                        link_free_times,
+                        include_network=include_network,
+                    )
+                    clock[index] += self._updates_after(index, direction, microbatch)
+        clock[last] += self._replay_time()
 
-    def _step(self, index: int, way: str, beat: int) -> float:
-        times = self._times[index][beat]
-        return times.forward if way == "up" else times.backward
+    def _compute_time(self, index: int, direction: str, microbatch: int) -> float:
+        times = self._times[index][microbatch]
+        return times.forward if direction == "up" else times.backward
 
-    def _updates_after(self, index: int, way: str, beat: int) -> float:
-        if way == "up":
+    def _updates_after(self, index: int, direction: str, microbatch: int) -> float:
+        if direction == "up":
             return 0.0
         count = len(self.sizes)
-        due = [gear for gear in self._plan.stations[index] if beat + 1 in self._plan.due(gear, count)]
-        return sum(self._form.updating(gear, self._plan) for gear in due)
+        due = [gear for gear in self._plan.stages[index] if microbatch + 1 in self._plan.update_points(gear, count)]
+        return sum(self._cost_model.update_time(gear, self._plan) for gear in due)
 
-    def _hand_on(
+    def _send_to_adjacent_stage(
         self,
         now: float,
         index: int,
-        way: str,
-        beat: int,
-        there: dict[tuple[str, int, int], float],
-        free: dict[tuple[str, int], float],
+        direction: str,
+        microbatch: int,
+        arrival_times: dict[tuple[str, int, int], float],
+        link_free_times: dict[tuple[str, int], float],
         *,
-        wires: bool,
+        include_network: bool,
     ) -> None:
-        """What has been computed goes to the neighbour."""
-        target = index + 1 if way == "up" else index - 1
-        if not 0 <= target < len(self._plan.stations) or (way == "down" and not self.comes_down(target)):
+        """Record when a computed activation or gradient arrives at the adjacent stage."""
+        target = index + 1 if direction == "up" else index - 1
+        if not 0 <= target < len(self._plan.stages) or (direction == "down" and not self.receives_gradients(target)):
             return
-        mesh = min(index, target)
-        filling, latency = self.crossing(mesh) if wires else (0.0, 0.0)
-        begin = max(now, free[way, mesh])
-        free[way, mesh] = begin + filling
-        there[way, target, beat] = begin + filling + latency
+        boundary = min(index, target)
+        transfer_seconds, latency = self.boundary_time(boundary) if include_network else (0.0, 0.0)
+        begin = max(now, link_free_times[direction, boundary])
+        link_free_times[direction, boundary] = begin + transfer_seconds
+        arrival_times[direction, target, microbatch] = begin + transfer_seconds + latency

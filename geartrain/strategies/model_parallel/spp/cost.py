@@ -1,13 +1,13 @@
-"""What the pipelines of `spp` take on a cluster: prices for the planner, and the closed form of a plan.
+"""Cost model of `spp`: time estimates for the planner, and the analytical cost of a plan.
 
-    work       of the parts of a piece on the largest share of a micro-batch, the slowest replica; backward with what
-               adding gradients up over micro-batches takes
-    channel    the messages of one micro-batch between two pieces at once, on the cluster's links
-    sum        the backend's all-reduce of a stage's gradients and one number more, over its replicas
-    step       the event loop of `geartrain.distributed.parallel.uneven.list_scheduling` over these times, then the slowest update
+    compute     a chunk's blocks on the slowest replica, for the largest share of a micro-batch; backward includes
+                gradient accumulation
+    channel     the concurrent messages of one micro-batch between two chunks, on the cluster's links
+    all-reduce  the native all-reduce of a stage's gradients and one scalar, over its replicas
+    step        the list-scheduling event loop over these times, then the slowest update
 
-Not in it: messages of different channels and sums on one link at a time, and micro-batches that differ by a sample
-(the larger size counts).
+The model ignores link contention between different channels and all-reduces. If micro-batches differ by a sample, it
+uses the larger size.
 """
 
 from __future__ import annotations
@@ -17,68 +17,69 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.cost_terms import ComputeModel, Cost, Placement, Traffic, Work, Workload
-from geartrain.distributed.parallel.schedules import Block
-from geartrain.distributed.parallel.uneven.list_scheduling import Channel, Timeline, Times
-from geartrain.distributed.parallel.uneven.stage_plan import Plan, deliveries, shares
+from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
+from geartrain.distributed.parallel.schedules import ScheduleOp
+from geartrain.distributed.parallel.uneven.list_scheduling import ChannelTimes, MicrobatchTimes, PipelineTimeline
+from geartrain.distributed.parallel.uneven.stage_plan import StagePlan, plan_transfers, split_sample_ranges
 from geartrain.perf.cluster.spec import Device
-from geartrain.perf.comm.on_topology import native_collective, transfer_time
-from geartrain.perf.compute.compute import backward_work, forward_work
-from geartrain.perf.workload.spec import UNUSED, Layer, Parameter
+from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
+from geartrain.perf.compute.compute import backward_op_cost, forward_op_cost
+from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec
 
 
 @dataclass(frozen=True, eq=False)
-class PipelinePrices:
-    """Prices of a workload's parts on a placement, see `geartrain.distributed.parallel.uneven.partitioner.Prices`.
+class SPPCostModel:
+    """Estimates the time, traffic and memory of a workload's blocks for the pipeline partitioner.
 
     Args:
-        workload: with its parts.
-        place, model: where the workers live, and what prices computing.
-        batch: global, in samples.
-        num_micro_batches: of one step.
+        workload: The workload, split into blocks.
+        placement: Placement of the workers on the cluster.
+        batch: Global batch size in samples.
+        num_microbatches: Micro-batches per step.
+        compute_model: Estimator of compute times.
     """
 
     workload: Workload
-    place: Placement
+    placement: Placement
     batch: int
-    num_micro_batches: int
-    model: ComputeModel
+    num_microbatches: int
+    compute_model: ComputeModel
     duplex: bool = True  # links of a cluster have two directions
 
     @property
-    def num_parts(self) -> int:
-        return len(self.workload.parts)
+    def num_blocks(self) -> int:
+        return len(self.workload.blocks)
 
     @property
     def num_devices(self) -> int:
-        return self.place.num_workers
+        return self.placement.num_workers
 
     @property
-    def micro_batch(self) -> int:
-        """Samples of the largest micro-batch."""
-        return -(-self.batch // self.num_micro_batches)
+    def microbatch_size(self) -> int:
+        """The number of samples in the largest micro-batch."""
+        return -(-self.batch // self.num_microbatches)
 
     @cached_property
     def layers(self) -> tuple[tuple[Layer, ...], ...]:
-        """Of each part; what belongs to no part, as the loss, goes with the part before it."""
-        found: list[list[Layer]] = [[] for _ in self.workload.parts]
-        here = 0
+        """The layers of each block. A layer in no block, such as the loss, joins the preceding one."""
+        layers_by_block: list[list[Layer]] = [[] for _ in self.workload.blocks]
+        current = 0
         for layer in self.workload.layers:
             if layer.name == UNUSED:
                 continue
-            homes = [index for index, part in enumerate(self.workload.parts) if part.holds(layer.name)]
-            here = homes[0] if homes else here
-            found[here].append(layer)
-        return tuple(map(tuple, found))
+            owners = [index for index, part in enumerate(self.workload.blocks) if part.contains(layer.name)]
+            current = owners[0] if owners else current
+            layers_by_block[current].append(layer)
+        return tuple(map(tuple, layers_by_block))
 
     @cached_property
-    def parameters(self) -> tuple[tuple[Parameter, ...], ...]:
-        """Of each part, those that get no gradient among them."""
-        parts = self.workload.parts
-        return tuple(tuple(p for p in self.workload.parameters if part.holds(p.name)) for part in parts)
+    def parameters(self) -> tuple[tuple[ParameterSpec, ...], ...]:
+        """The parameters of each block, including those that get no gradient."""
+        parts = self.workload.blocks
+        return tuple(tuple(p for p in self.workload.parameters if part.contains(p.name)) for part in parts)
 
     def numel(self, parts: Sequence[int]) -> int:
-        """Trainable elements of some parts."""
+        """Return the number of trainable elements in the given blocks."""
         return sum(self._numels[part] for part in parts)
 
     @cached_property
@@ -90,75 +91,83 @@ class PipelinePrices:
         return tuple(sum(layer.activation for layer in layers) for layers in self.layers)
 
     @cached_property
-    def _like(self) -> tuple[int, ...]:
-        """Of each worker the first one with the same device and speed."""
+    def _representative_ranks(self) -> tuple[int, ...]:
+        """For each worker, the lowest rank with the same device and speed."""
         first = dict[tuple[Device, float], int]()
-        kinds = ((self.place.device(rank), self.place.speed(rank)) for rank in range(self.num_devices))
+        kinds = ((self.placement.device(rank), self.placement.speed(rank)) for rank in range(self.num_devices))
         return tuple(first.setdefault(kind, rank) for rank, kind in enumerate(kinds))
 
     @cached_property
-    def _known(self) -> dict[tuple[range, int, int], tuple[float, float]]:
-        """What `_alone` has found: a search asks for the same again and again."""
+    def _time_cache(self) -> dict[tuple[range, int, int], tuple[float, float]]:
+        """Cache for `_device_times`, which the search calls repeatedly with the same arguments."""
         return {}
 
-    def work(self, parts: range, ranks: tuple[int, ...]) -> tuple[float, float]:
-        samples = -(-self.micro_batch // len(ranks))
-        both = []
-        for rank in sorted({self._like[rank] for rank in ranks}):
-            if (parts, rank, samples) not in self._known:
-                self._known[parts, rank, samples] = self._alone(parts, rank, samples)
-            both.append(self._known[parts, rank, samples])
-        return max(both, key=sum)
+    def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
+        samples = -(-self.microbatch_size // len(ranks))
+        times = []
+        for rank in sorted({self._representative_ranks[rank] for rank in ranks}):
+            if (blocks, rank, samples) not in self._time_cache:
+                self._time_cache[blocks, rank, samples] = self._device_times(blocks, rank, samples)
+            times.append(self._time_cache[blocks, rank, samples])
+        return max(times, key=sum)
 
-    def _alone(self, parts: range, rank: int, samples: int) -> tuple[float, float]:
-        """Forward and backward on one device."""
-        device, speed, workload = self.place.device(rank), self.place.speed(rank), self.workload
+    def _device_times(self, parts: range, rank: int, samples: int) -> tuple[float, float]:
+        """Return the forward and backward seconds of the given blocks on one rank."""
+        device, speed, workload = self.placement.device(rank), self.placement.speed(rank), self.workload
         layers = [layer for part in parts for layer in self.layers[part]]
-        forward = sum(self.model.seconds(forward_work(workload, layer, samples), device) for layer in layers)
-        backward = sum(self.model.seconds(backward_work(workload, layer, samples), device) for layer in layers)
-        return forward / speed, backward / speed + self._adding_up(parts, rank)
+        forward = sum(self.compute_model.seconds(forward_op_cost(workload, layer, samples), device) for layer in layers)
+        backward = sum(
+            self.compute_model.seconds(backward_op_cost(workload, layer, samples), device) for layer in layers
+        )
+        return forward / speed, backward / speed + self._accumulate_time(parts, rank)
 
-    def _adding_up(self, parts: range, rank: int) -> float:
-        """Adding the gradients of a micro-batch to those before it, as a mean over all."""
+    def _accumulate_time(self, parts: range, rank: int) -> float:
+        """Return the mean seconds per micro-batch spent accumulating gradients."""
         count, numel = sum(len(self.parameters[part]) for part in parts), self.numel(parts)
         nbytes = 3 * numel * self.workload.element_size
-        work = Work("add", flop=numel, nbytes=nbytes, dtype=self.workload.dtype, num_kernels=count)
-        again = (self.num_micro_batches - 1) / self.num_micro_batches
-        return again * cost_terms.work_time(work, self.place, rank, self.model) if count else 0.0
+        work = OpCost("add", flop=numel, nbytes=nbytes, dtype=self.workload.dtype, num_kernels=count)
+        fraction = (self.num_microbatches - 1) / self.num_microbatches
+        return fraction * cost_terms.op_time(work, self.placement, rank, self.compute_model) if count else 0.0
 
-    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> Channel:
-        there, back = self._messages(cut, senders, receivers, self.micro_batch)
-        latency = max(self.place.route(source, target).latency for source, target, _ in there)
-        return Channel(transfer_time(self.place, there) - latency, transfer_time(self.place, back) - latency, latency)
+    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> ChannelTimes:
+        forward_flows, backward_flows = self._messages(cut, senders, receivers, self.microbatch_size)
+        latency = max(self.placement.route(source, target).latency for source, target, _ in forward_flows)
+        return ChannelTimes(
+            transfer_time(self.placement, forward_flows) - latency,
+            transfer_time(self.placement, backward_flows) - latency,
+            latency,
+        )
 
     def _messages(
         self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...], samples: int
-    ) -> tuple[list[cost_terms.Flow], list[cost_terms.Flow]]:
-        """One micro-batch's activations, and its gradients with a loss each, between part cut - 1 and part cut."""
-        part, there, back = self.workload.parts[cut - 1], [], []
-        for one in deliveries(samples, len(senders), len(receivers)):
-            numel = one.samples * part.numel
-            there.append((senders[one.sender], receivers[one.receiver], numel * part.element_size))
-            back.append((receivers[one.receiver], senders[one.sender], (numel + 1) * part.element_size))
-        return there, back
+    ) -> tuple[list[cost_terms.TransferSpec], list[cost_terms.TransferSpec]]:
+        """Return one micro-batch's activation and gradient flows between blocks `cut - 1` and `cut`."""
+        part, forward_flows, backward_flows = self.workload.blocks[cut - 1], [], []
+        for delivery in plan_transfers(samples, len(senders), len(receivers)):
+            numel = delivery.samples * part.numel
+            forward_flows.append((senders[delivery.sender], receivers[delivery.receiver], numel * part.element_size))
+            backward_flows.append(
+                (receivers[delivery.receiver], senders[delivery.sender], (numel + 1) * part.element_size)
+            )
+        return forward_flows, backward_flows
 
-    def gradient_sum(self, parts: Sequence[int], ranks: tuple[int, ...]) -> float:
-        return self._summed(parts, ranks)[0]
+    def all_reduce_time(self, blocks: Sequence[int], ranks: tuple[int, ...]) -> float:
+        return self._all_reduce_cost(blocks, ranks)[0]
 
-    def _summed(self, parts: Sequence[int], ranks: tuple[int, ...]) -> tuple[float, tuple[Traffic, ...]]:
+    def _all_reduce_cost(self, parts: Sequence[int], ranks: tuple[int, ...]) -> tuple[float, tuple[Traffic, ...]]:
         size = self.workload.element_size
-        return native_collective(self.place, "all_reduce", (self.numel(parts) + 1) * size, size, ranks)
+        return native_collective_cost(self.placement, "all_reduce", (self.numel(parts) + 1) * size, size, ranks)
 
-    def fits(self, parts: range, ranks: tuple[int, ...]) -> bool:
-        if len(ranks) > self.batch // self.num_micro_batches:
+    def fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
+        if len(ranks) > self.batch // self.num_microbatches:
             return False  # some replica would have no sample of some micro-batch
-        needed = sum(self.memory(parts, len(ranks)).values())
-        return all(needed <= self.place.device(rank).memory for rank in ranks)
+        needed = sum(self.memory(blocks, len(ranks)).values())
+        return all(needed <= self.placement.device(rank).memory for rank in ranks)
 
     def memory(self, parts: Sequence[int], replicas: int) -> dict[str, int]:
-        """Bytes by kind on a worker with these parts, with all micro-batches under way; the whole model is there."""
+        """Return a worker's bytes by category, with the full model and all micro-batches in flight."""
         size = self.numel(parts) * self.workload.element_size
-        samples = self.num_micro_batches * -(-self.micro_batch // replicas)
+        samples = self.num_microbatches * -(-self.microbatch_size // replicas)
         activation = sum(self._activations[part] for part in parts)
         return {
             "parameters": self.workload.gradient_bytes,
@@ -167,94 +176,108 @@ class PipelinePrices:
             "activations": round(samples * activation),
         }
 
-    def memory_in(self, plan: Plan, stage: int, row: Sequence[Block]) -> dict[str, int]:
-        """The same for a stage with this order of blocks: a micro-batch is there from its forward to its backward."""
+    def scheduled_memory(self, plan: StagePlan, stage: int, row: Sequence[ScheduleOp]) -> dict[str, int]:
+        """Return a stage's bytes by category, keeping activations only from forward to backward in `row`."""
         replicas = len(plan.stages[stage].ranks)
-        held = most = 0.0
+        live = peak = 0.0
         for block in row:
-            layers = [layer for part in plan.pieces[block.piece] for layer in self.layers[part]]
-            activation = -(-self.micro_batch // replicas) * sum(layer.activation for layer in layers)
-            held += activation if block.kind == "F" else -activation
-            most = max(most, held)
-        return self.memory(self.parts_of(plan, stage), replicas) | {"activations": round(most)}
+            layers = [layer for part in plan.chunks[block.chunk] for layer in self.layers[part]]
+            activation = -(-self.microbatch_size // replicas) * sum(layer.activation for layer in layers)
+            live += activation if block.kind == "F" else -activation
+            peak = max(peak, live)
+        return self.memory(self.stage_blocks(plan, stage), replicas) | {"activations": round(peak)}
 
     # --- a whole plan -----------------------------------------------------------------------------------------------
 
-    def times(self, plan: Plan) -> Times:
-        """What the blocks of a plan take."""
-        work = [self.work(parts, plan.ranks_of(piece)) for piece, parts in enumerate(plan.pieces)]
+    def times(self, plan: StagePlan) -> MicrobatchTimes:
+        """Return the compute, transfer and all-reduce times of a plan."""
+        work = [self.compute_times(parts, plan.ranks_of(chunk)) for chunk, parts in enumerate(plan.chunks)]
         channels = tuple(
-            self.channel(parts.stop, plan.ranks_of(piece), plan.ranks_of(piece + 1))
-            for piece, parts in enumerate(plan.pieces[:-1])
+            self.channel(parts.stop, plan.ranks_of(chunk), plan.ranks_of(chunk + 1))
+            for chunk, parts in enumerate(plan.chunks[:-1])
         )
-        sums = tuple(self.gradient_sum(self.parts_of(plan, stage), s.ranks) for stage, s in enumerate(plan.stages))
+        sums = tuple(
+            self.all_reduce_time(self.stage_blocks(plan, stage), s.ranks) for stage, s in enumerate(plan.stages)
+        )
         forward, backward = zip(*work, strict=True)
-        return Times(forward=forward, backward=backward, channels=channels, sums=sums, duplex=self.duplex)
+        return MicrobatchTimes(
+            forward=forward, backward=backward, channels=channels, all_reduce_times=sums, duplex=self.duplex
+        )
 
-    def parts_of(self, plan: Plan, stage: int) -> list[int]:
-        """All parts of a stage."""
-        return [part for parts in plan.pieces[stage :: len(plan.stages)] for part in parts]
+    def stage_blocks(self, plan: StagePlan, stage: int) -> list[int]:
+        """Return the indices of all blocks in a stage."""
+        return [part for parts in plan.chunks[stage :: len(plan.stages)] for part in parts]
 
-    def update(self, plan: Plan, stage: int) -> float:
-        """Seconds of a stage's update, with the copies that a sum over replicas takes."""
-        parts, ranks = self.parts_of(plan, stage), plan.stages[stage].ranks
+    def update_time(self, plan: StagePlan, stage: int) -> float:
+        """Return the seconds of a stage's update, including copies for the all-reduce over replicas."""
+        parts, ranks = self.stage_blocks(plan, stage), plan.stages[stage].ranks
         count, numel = sum(len(self.parameters[part]) for part in parts), self.numel(parts)
-        copies = Work("copy", 0.0, 4 * numel * self.workload.element_size, self.workload.dtype, count + 1)
+        copies = OpCost("copy", 0.0, 4 * numel * self.workload.element_size, self.workload.dtype, count + 1)
         return max(
-            cost_terms.update_time(self.place, rank, numel, count, self.workload, self.model)
-            + (cost_terms.work_time(copies, self.place, rank, self.model) if len(ranks) > 1 else 0.0)
+            cost_terms.update_time(self.placement, rank, numel, count, self.workload, self.compute_model)
+            + (cost_terms.op_time(copies, self.placement, rank, self.compute_model) if len(ranks) > 1 else 0.0)
             for rank in ranks
         )
 
-    def sent(self, plan: Plan) -> tuple[Traffic, ...]:
-        """What each rank sends in a step, exactly."""
-        sent = [Traffic()] * self.place.num_ranks
-        for span in shares(self.batch, self.num_micro_batches):
-            for piece, parts in enumerate(plan.pieces[:-1]):
-                pair = plan.ranks_of(piece), plan.ranks_of(piece + 1)
+    def traffic(self, plan: StagePlan) -> tuple[Traffic, ...]:
+        """Return the exact traffic that each rank sends per step."""
+        sent = [Traffic()] * self.placement.num_ranks
+        for span in split_sample_ranges(self.batch, self.num_microbatches):
+            for chunk, parts in enumerate(plan.chunks[:-1]):
+                pair = plan.ranks_of(chunk), plan.ranks_of(chunk + 1)
                 for flows in self._messages(parts.stop, *pair, len(span)):
                     for source, _, nbytes in flows:
                         sent[source] += Traffic(nbytes=nbytes, messages=1)
-        for stage, one in enumerate(plan.stages):
-            _, summed = self._summed(self.parts_of(plan, stage), one.ranks)
-            for rank, traffic in zip(one.ranks, summed, strict=True):
+        for stage, stage_spec in enumerate(plan.stages):
+            _, summed = self._all_reduce_cost(self.stage_blocks(plan, stage), stage_spec.ranks)
+            for rank, traffic in zip(stage_spec.ranks, summed, strict=True):
                 sent[rank] += traffic
-        idle = len(plan.idle(self.place.num_workers))
+        idle = len(plan.idle_ranks(self.placement.num_workers))
         sent[plan.stages[0].ranks[0]] += Traffic(nbytes=idle * self.workload.element_size, messages=idle)
         return tuple(sent)
 
 
-def seconds(prices: PipelinePrices, plan: Plan, timeline: Timeline) -> float:
-    """Of a step: until the last stage has updated its parameters."""
-    return max(end + prices.update(plan, stage) for stage, end in enumerate(timeline.ends))
+def step_time(costs: SPPCostModel, plan: StagePlan, timeline: PipelineTimeline) -> float:
+    """Return the seconds until every stage has updated its parameters."""
+    return max(end + costs.update_time(plan, stage) for stage, end in enumerate(timeline.ends))
 
 
-def free(times: Times) -> Times:
-    """The same pipeline with a network that takes no time."""
-    return replace(times, channels=(Channel(),) * len(times.channels), sums=(0.0,) * len(times.sums))
+def without_network(times: MicrobatchTimes) -> MicrobatchTimes:
+    """Return `times` with all communication times set to zero."""
+    return replace(
+        times, channels=(ChannelTimes(),) * len(times.channels), all_reduce_times=(0.0,) * len(times.all_reduce_times)
+    )
 
 
-def cost(prices: PipelinePrices, plan: Plan, timeline: Timeline, alone: Timeline, times: Times) -> Cost:
-    """The closed form of one step.
+def step_cost(
+    costs: SPPCostModel,
+    plan: StagePlan,
+    timeline: PipelineTimeline,
+    compute_only: PipelineTimeline,
+    times: MicrobatchTimes,
+) -> Cost:
+    """Return the analytical cost of one step.
 
     Args:
-        timeline: of the plan's order.
-        alone: of the same order on a network that takes no time; what it takes beyond computing is the bubble.
-        times: of the plan.
+        timeline: Timeline of the plan's schedule.
+        compute_only: Timeline of the same schedule without communication. Its idle time is the bubble.
+        times: The plan's compute and communication times.
     """
-    stages, count = len(plan.stages), prices.num_micro_batches
+    stages, count = len(plan.stages), costs.num_microbatches
     work = [f + b for f, b in zip(times.forward, times.backward, strict=True)]
-    compute = max(count * sum(work[stage::stages]) + prices.update(plan, stage) for stage in range(stages))
-    bubble = max(0.0, seconds(prices, plan, alone) - compute)
-    exposed = max(0.0, seconds(prices, plan, timeline) - compute - bubble)
-    in_flight = count * sum(c.forward + c.backward + 2 * c.latency for c in times.channels) + max(times.sums)
-    memory = [prices.memory_in(plan, stage, row) for stage, row in enumerate(timeline.table.rows)]
+    compute = max(count * sum(work[stage::stages]) + costs.update_time(plan, stage) for stage in range(stages))
+    bubble = max(0.0, step_time(costs, plan, compute_only) - compute)
+    exposed = max(0.0, step_time(costs, plan, timeline) - compute - bubble)
+    in_flight = count * sum(c.forward + c.backward + 2 * c.latency for c in times.channels) + max(
+        times.all_reduce_times
+    )
+    memory = [costs.scheduled_memory(plan, stage, row) for stage, row in enumerate(timeline.table.rows)]
     return Cost(
         compute=compute,
         bubble=bubble,
         exposed_communication=exposed,
         hidden_communication=max(0.0, in_flight - exposed),
-        sent=prices.sent(plan),
+        sent=costs.traffic(plan),
         memory=max(memory, key=lambda kinds: sum(kinds.values())),
         notes=(f"plan {plan} (parts@workers of each stage), {count} micro-batch(es)",),
     )

@@ -1,4 +1,4 @@
-"""A worker of `spp`: its stage of the model, trained by the interpreter of schedule tables."""
+"""The `spp` worker, which trains one pipeline stage by executing a schedule table."""
 
 from __future__ import annotations
 
@@ -9,129 +9,133 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.schedules import ScheduleTable
-from geartrain.distributed.parallel.uneven.executor import Interpreter
-from geartrain.distributed.parallel.uneven.stage_plan import Plan
-from geartrain.models.tracing.sequential import part_module
-from geartrain.models.tracing.tracer import task_parts
+from geartrain.distributed.parallel.uneven.executor import ScheduleExecutor
+from geartrain.distributed.parallel.uneven.stage_plan import StagePlan
+from geartrain.models.tracing.sequential import as_sequential
+from geartrain.models.tracing.tracer import task_blocks
 from geartrain.perf.capture.accounting import uncharged
-from geartrain.perf.workload.stages import apart
+from geartrain.perf.workload.stages import merge_tied_blocks
 from geartrain.training.authoring import Batches, Context, StepResult, StrategyError, Task, Worker
-from geartrain.training.core.backward import nonfinite_flag_of, on_device
-from geartrain.training.core.buckets import trainable
+from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param
+from geartrain.training.core.buckets import trainable_parameters
 
 
-class PipelineWorker(Worker):
-    """Trains one stage; `model` is whole, with the weights of the other stages as they were when they last came.
+class SPPWorker(Worker):
+    """Trains one stage. `model` is the full model; other stages' weights date from the last broadcast.
 
     Args:
-        ctx, task: as in `bind`.
-        plan_for: the plan for a model of so many parts.
-        table: the order of blocks.
+        ctx, task: As in `Strategy.bind`.
+        plan_for: Returns the plan, given the number of blocks in the model.
+        table: The schedule of forward and backward passes.
     """
 
-    def __init__(self, ctx: Context, task: Task, plan_for: Callable[[int], Plan], table: ScheduleTable) -> None:
+    def __init__(self, ctx: Context, task: Task, plan_for: Callable[[int], StagePlan], table: ScheduleTable) -> None:
         self._ctx = ctx
         self.model = task.model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = nonfinite_flag_of(self.model)
+        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         with uncharged():
-            parts = apart(task_parts(task, self.model))
-        if not parts:
+            blocks = merge_tied_blocks(task_blocks(task, self.model))
+        if not blocks:
             raise StrategyError(
                 f"spp cuts models that are modules one after another, and {task.name} does more between its blocks.\n"
                 "  use pipeline, which cuts models as they are written"
             )
-        self._plan = plan = plan_for(len(parts))
-        pieces = [part_module(self.model, [name for k in span for name in parts[k].modules]) for span in plan.pieces]
-        self._pieces = pieces
+        self._plan = plan = plan_for(len(blocks))
+        chunks = [as_sequential(self.model, [name for k in span for name in blocks[k].modules]) for span in plan.chunks]
+        self._chunks = chunks
         self._stage = plan.stage_of(ctx.rank)
-        self._idle = plan.idle(ctx.num_workers)
-        messages = ctx.group(range(ctx.num_workers)) if ctx.num_workers > 1 else ctx.workers
-        assert messages is not None, "every worker is in it"
-        self._messages = messages
+        self._idle = plan.idle_ranks(ctx.num_workers)
+        p2p_group = ctx.group(range(ctx.num_workers)) if ctx.num_workers > 1 else ctx.workers
+        assert p2p_group is not None, "every worker is in it"
+        self._p2p_group = p2p_group
         groups = [ctx.group(stage.ranks) if len(stage.ranks) > 1 else None for stage in plan.stages]
         self._replicas = None if self._stage is None else groups[self._stage]
-        self._own = [] if self._stage is None else [p for piece in self._mine() for p in trainable(piece)]
-        self._optimizer = task.optimizer(self._own) if self._own else None
+        self._stage_parameters = (
+            [] if self._stage is None else [p for chunk in self._local_chunks() for p in trainable_parameters(chunk)]
+        )
+        self._optimizer = task.optimizer(self._stage_parameters) if self._stage_parameters else None
         self._check_types()
-        self._interpreter: Interpreter | None = None
+        self._interpreter: ScheduleExecutor | None = None
         if self._stage is not None:
-            mine = {piece: pieces[piece] for piece in range(self._stage, len(pieces), len(plan.stages))}
-            handed_on = [parts[span[-1]] for span in plan.pieces]
-            self._interpreter = Interpreter(ctx, plan, table, mine, handed_on, task.loss, messages)
+            local_chunks = {chunk: chunks[chunk] for chunk in range(self._stage, len(chunks), len(plan.stages))}
+            output_blocks = [blocks[span[-1]] for span in plan.chunks]
+            self._interpreter = ScheduleExecutor(ctx, plan, table, local_chunks, output_blocks, task.loss, p2p_group)
 
-    def _mine(self) -> list[nn.Module]:
+    def _local_chunks(self) -> list[nn.Module]:
         assert self._stage is not None, "only a worker with a stage has pieces"
-        return self._pieces[self._stage :: len(self._plan.stages)]
+        return self._chunks[self._stage :: len(self._plan.stages)]
 
     def _check_types(self) -> None:
-        if self._replicas is not None and len({p.dtype for p in self._own}) > 1:
+        if self._replicas is not None and len({p.dtype for p in self._stage_parameters}) > 1:
             raise StrategyError("replicas of a stage sum gradients of one type; here are several.\n  replicate=false")
 
     def step(self, batches: Batches) -> StepResult:
-        batch = on_device(batches.take(), self._ctx.device)
+        batch = batch_to_device(batches.take(), self._ctx.device)
         if self._interpreter is None:
-            self._poison(self._hear())
+            self._set_nonfinite_flag(self._wait_for_step_end())
             return StepResult(None, 0)
         if self._optimizer is not None:
             self._optimizer.zero_grad()
         outcome = self._interpreter.run(batch)
-        flag_nonfinite = outcome.loss - outcome.loss  # 0, or NaN where the loss is NaN or infinite
+        nonfinite_flag = outcome.loss - outcome.loss  # 0, or NaN where the loss is NaN or infinite
         if self._replicas is not None:
-            flag_nonfinite = self._sum(flag_nonfinite, self._replicas)
+            nonfinite_flag = self._all_reduce_gradients(nonfinite_flag, self._replicas)
         if self._optimizer is not None:
             self._optimizer.step()
-        self._tell(flag_nonfinite)
+        self._notify_idle_workers(nonfinite_flag)
         self._interpreter.drain()
-        self._poison(flag_nonfinite)
+        self._set_nonfinite_flag(nonfinite_flag)
         return StepResult(None if self._ctx.meta else outcome.loss.item(), outcome.samples)
 
-    def _sum(self, flag_nonfinite: Tensor, group: dist.ProcessGroup) -> Tensor:
-        """Sum the gradients over the replicas; with them goes whether some loss was not finite."""
-        kind = self._own[0].dtype if self._own else flag_nonfinite.dtype
-        pieces = [(torch.zeros_like(p) if p.grad is None else p.grad).reshape(-1) for p in self._own]
-        flat = torch.cat([*pieces, flag_nonfinite.view(1).to(kind)])
+    def _all_reduce_gradients(self, nonfinite_flag: Tensor, group: dist.ProcessGroup) -> Tensor:
+        """All-reduce the gradients and the non-finite flag over the stage's replicas. Return the flag."""
+        dtype = self._stage_parameters[0].dtype if self._stage_parameters else nonfinite_flag.dtype
+        chunks = [(torch.zeros_like(p) if p.grad is None else p.grad).reshape(-1) for p in self._stage_parameters]
+        flat = torch.cat([*chunks, nonfinite_flag.view(1).to(dtype)])
         dist.all_reduce(flat, group=group)
         begin = 0
-        for p in self._own:
+        for p in self._stage_parameters:
             if p.grad is not None:
                 p.grad.copy_(flat[begin : begin + p.numel()].view_as(p))
             begin += p.numel()
         return flat[-1]
 
-    def _tell(self, flag_nonfinite: Tensor) -> None:
-        """The first worker of the pipeline tells those without a stage that the step is over."""
+    def _notify_idle_workers(self, nonfinite_flag: Tensor) -> None:
+        """On the pipeline's first worker, notify the workers without a stage that the step has ended."""
         if self._idle and self._ctx.rank == self._plan.stages[0].ranks[0]:
-            word = flag_nonfinite.to(self._nonfinite_flag.dtype).view(1)
-            wait_all(work for rank in self._idle for work in post_send(word, rank, self._messages, tag=_OVER))
+            message = nonfinite_flag.to(self._nonfinite_flag.dtype).view(1)
+            wait_all(
+                work for rank in self._idle for work in post_send(message, rank, self._p2p_group, tag=_STEP_END_TAG)
+            )
 
-    def _hear(self) -> Tensor:
-        word = torch.empty(1, dtype=self._nonfinite_flag.dtype, device=self._ctx.device)
-        wait_all(post_recv(word, self._plan.stages[0].ranks[0], self._messages, tag=_OVER))
-        return word[0]
+    def _wait_for_step_end(self) -> Tensor:
+        message = torch.empty(1, dtype=self._nonfinite_flag.dtype, device=self._ctx.device)
+        wait_all(post_recv(message, self._plan.stages[0].ranks[0], self._p2p_group, tag=_STEP_END_TAG))
+        return message[0]
 
     @torch.no_grad()
-    def _poison(self, flag_nonfinite: Tensor) -> None:
-        """The element of the model that tells the loop of a loss that is not finite, whichever stage has it."""
-        self._nonfinite_flag.view(-1)[:1].add_(flag_nonfinite)
+    def _set_nonfinite_flag(self, nonfinite_flag: Tensor) -> None:
+        """Add 0 or NaN to the parameter element that the trainer checks, whichever stage owns it."""
+        self._nonfinite_flag.view(-1)[:1].add_(nonfinite_flag)
 
     # --- the whole model --------------------------------------------------------------------------------------------
 
     def apply_pending_updates(self) -> None:
-        self._bring_together()
+        self._broadcast_stages()
 
     def finish(self) -> None:
-        self._bring_together()
+        self._broadcast_stages()
 
-    def _bring_together(self) -> None:
-        """Every stage's first worker gives what it has trained to all."""
+    def _broadcast_stages(self) -> None:
+        """Broadcast each stage's parameters and buffers from its first worker."""
         if self._ctx.num_workers == 1:
             return
         with uncharged(), torch.no_grad():
-            for piece, module in enumerate(self._pieces):
-                for tensor in _changing(module):
-                    dist.broadcast(tensor, group=self._ctx.workers, group_src=self._plan.ranks_of(piece)[0])
+            for chunk, module in enumerate(self._chunks):
+                for tensor in _trained_tensors(module):
+                    dist.broadcast(tensor, group=self._ctx.workers, group_src=self._plan.ranks_of(chunk)[0])
 
     def state_dict(self) -> dict[str, Any]:
         state = {} if self._optimizer is None else self._optimizer.state_dict()
@@ -143,15 +147,15 @@ class PipelineWorker(Worker):
             self._optimizer.load_state_dict(state["optimizer"])
 
     def close(self) -> None:
-        for parameter in self._own:
+        for parameter in self._stage_parameters:
             parameter.grad = None
 
 
-_OVER = 2**20
-"""Tag of the word that a step is over: above those of micro-batches."""
+_STEP_END_TAG = 2**20
+"""Tag of the end-of-step message, larger than all micro-batch tags."""
 
 
-def _changing(module: nn.Module) -> Iterator[Tensor]:
-    """What training changes in a piece: each tensor once."""
-    yield from (p.detach() for p in trainable(module))
+def _trained_tensors(module: nn.Module) -> Iterator[Tensor]:
+    """Yield each trainable parameter and buffer of a model chunk once."""
+    yield from (p.detach() for p in trainable_parameters(module))
     yield from module.buffers()

@@ -1,6 +1,6 @@
-"""SwitchML: the switch adds gradients as they pass, so a worker sends and receives each number once.
+"""SwitchML: the switch sums gradients in flight, so a worker sends and receives each value once.
 
-    worker i:  for each bucket, in chunks of k numbers, at most s chunks under way:
+    worker i:  for each bucket, in chunks of k values, with at most s chunks in flight:
                    q_i = round(f_c * weight_i * g_i)  as 32-bit integers            f_c a factor of the chunk
                    send packet (i, sequence, q_i);  on the result:  g <- (sum_i q_i) / f_c
                    no result in time: send the same packet again
@@ -8,18 +8,17 @@
                    add to pool[version][slot], once for each worker;  all n are there: send the sum to all workers
     w <- w - lr * g                    on every worker, with the task's optimizer
 
-The protocol is in `geartrain.strategies.servers.switchml.protocol`: `switch` (two pools, so that any packet may be lost), `stream`
-(the worker's window), `numbers` (block floating point, whose exponents travel one window ahead).
+The `protocol` subpackage has the switch (two pools, so that any packet may be lost), the worker's sliding window, and
+quantization (block floating point, with exponents sent one window ahead).
 
 With a power of two as the factor it is `synchronous`, up to the rounding to multiples of 1 / f.
 Differs from the paper:
-    - The switch is a program at the place of the switch: it has no limit of operations, and it sends a copy of every
-      result to each worker itself.
+    - The switch is a program placed at the switch. It has no limit on operations, and it unicasts each result.
     - A factor of block floating point is rounded down to a power of two, so that integers stay exact.
-    - The switch also keeps each worker's newest packet of a slot: a copy that comes late by two phases, which wires of
-      one rack do not deliver, would be added to the wrong sum.
-    - A retransmission timeout follows the answers that came, and doubles when it passes in vain.
-    - What is not finite is told by its exponent and becomes NaN on all workers.
+    - The switch tracks each worker's newest packet per slot. Otherwise a duplicate delayed by two phases, which
+      does not happen within one rack, would be added to the wrong sum.
+    - The retransmission timeout adapts to measured round trips, and doubles when it expires.
+    - Non-finite values are signalled by the exponent and become NaN on all workers.
     - One switch at the core; several racks are not aggregated rack by rack.
 """
 
@@ -34,45 +33,51 @@ import torch
 import torch.distributed as dist
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.collectives.messages import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.exchange.grad_reduce import FunctionSum
+from geartrain.distributed.exchange.grad_reduce import FunctionGradReducer
 from geartrain.perf.cluster.spec import Matrix
-from geartrain.perf.memory import Gradients
+from geartrain.perf.memory import GradientStorage
 from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.servers.switchml.cost import Path, aggregation_time
-from geartrain.strategies.servers.switchml.protocol.drive import Settings, SwitchedSum, quantising, restoring, serve
+from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE
 from geartrain.strategies.servers.switchml.protocol.stream import extra_packets
+from geartrain.strategies.servers.switchml.protocol.transport import (
+    ProtocolConfig,
+    SwitchAllReduce,
+    dequantize_cost,
+    quantize_cost,
+    serve,
+)
 from geartrain.training.authoring import (
-    Attachment,
     Context,
     Count,
     Equivalence,
-    Loop,
-    Needs,
     Positive,
     Range,
+    Requirements,
     Roles,
     Service,
-    ServicePlace,
+    ServicePlacement,
     Size,
+    StepHooks,
     Strategy,
     StrategyError,
     Task,
     TaskWorker,
+    TrainingLoop,
     Worker,
-    exchanged,
+    bucketed_hooks,
 )
-from geartrain.training.core.buckets import Layout
+from geartrain.training.core.buckets import BucketLayout
 
 PAPER_PAYLOAD = 1024
-"""Bytes of integers in a packet where the cluster was not looked at: the larger of the authors' two."""
-_USUAL_MTU = 9000  # of a wire whose packets the cluster does not describe, as in the emulated engine
-_IP_UDP = 28
-_LARGEST = 65_488  # bytes of integers in one UDP packet
-_END = 1
+"""Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""
+_DEFAULT_MTU = 9000  # for links without an MTU in the cluster file, as in the emulated engine
+_IP_UDP_HEADER_BYTES = 28
+_MAX_PAYLOAD = 65_488  # bytes of integers in one UDP packet
+_END_TAG = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,11 +93,11 @@ class SwitchML(Strategy):
         slots: largest number of packets in flight per worker; the switch keeps two pools of this size. In the paper it
             is the bandwidth-delay product / packet size, rounded up to a power of two: 128 at 10 Gbit/s, 512 at 100
             Gbit/s. Fewer are used if the receive buffers are too small for n windows.
-        factor: one scaling factor for all chunks; none: block floating point. A gradient above (2^31 - n) / (n factor)
+        scale: one scaling factor for all chunks; none: block floating point. A gradient above (2^31 - n) / (n scale)
             ends the run. A power of two causes no rounding of its own.
         timeout: seconds without a result before a packet is sent again; 0.01 in the authors' code, 0.001 in the paper.
             On a busy host, a short timeout floods the network.
-        loss: probability that a packet is lost, in each direction; drawn from the seed.
+        packet_loss: probability that a packet is lost, in each direction; drawn from the seed.
         burst: number of packets that are sent together, at most an eighth of a bucket. The simulated engine treats them
             as one message: 1 gives the times of single packets, but simulating megabytes then takes much longer.
         bucket_size, overlap: as for `synchronous`.
@@ -114,11 +119,13 @@ class SwitchML(Strategy):
 
     name = "switchml"
     paper = papers.SWITCHML
-    needs = Needs(lanes=True, adding_switch=True)
-    no_loop = "a switch, or a process in its place, adds the gradients; all ranks of a loop run the script"
+    requirements = Requirements(background_tasks=True, aggregating_switch=True)
+    attach_unsupported_reason = (
+        "a switch, or a process in its place, adds the gradients; all ranks of a loop run the script"
+    )
     on_resize = "equal"
 
-    payload: Annotated[Size, Range(4, _LARGEST)] | None = None
+    payload: Annotated[Size, Range(4, _MAX_PAYLOAD)] | None = None
     slots: Count = 128
     scale: Positive | None = None
     timeout: Positive = 0.01
@@ -135,22 +142,22 @@ class SwitchML(Strategy):
             )
 
     def roles(self, num_workers: int) -> Roles:
-        return Roles((ServicePlace("switch", "switch"),) if num_workers > 1 else ())
+        return Roles((ServicePlacement("switch", "switch"),) if num_workers > 1 else ())
 
-    def planned(
-        self, workload: Workload | None, place: Placement, batch: int, model: ComputeModel = ROOFLINE
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Strategy:
-        mtu = _mtu(place)
+        mtu = _mtu(placement)
         if self.payload is not None or mtu is None:
             return self
-        return replace(self, payload=min(_LARGEST, max(4, (mtu - _IP_UDP - HEADER_SIZE) // 4 * 4)))
+        return replace(self, payload=min(_MAX_PAYLOAD, max(4, (mtu - _IP_UDP_HEADER_BYTES - HEADER_SIZE) // 4 * 4)))
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return TaskWorker(ctx, task, self.attach) if ctx.role == "worker" else _Switch(self, ctx)
+        return TaskWorker(ctx, task, self.attach) if ctx.role == "worker" else _SwitchService(self, ctx)
 
-    def attach(self, ctx: Context, loop: Loop) -> Attachment:
-        make = partial(Aggregation, self, ctx)
-        return exchanged(ctx, loop, make, bucket_size=self.bucket_size, overlap=self.overlap)
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        make = partial(SwitchExchange, self, ctx)
+        return bucketed_hooks(ctx, loop, make, bucket_size=self.bucket_size, overlap=self.overlap)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -160,46 +167,50 @@ class SwitchML(Strategy):
         )
 
     @property
-    def settings(self) -> Settings:
-        """What workers and switch agree on."""
-        return Settings(
+    def protocol_config(self) -> ProtocolConfig:
+        """The protocol parameters shared by the workers and the switch."""
+        return ProtocolConfig(
             slots=self.slots,
             width=(self.payload or PAPER_PAYLOAD) // 4,
-            factor=self.scale,
+            scale=self.scale,
             timeout=self.timeout,
-            loss=self.packet_loss,
+            packet_loss=self.packet_loss,
             burst=self.burst,
         )
 
-    def cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel = ROOFLINE) -> Cost:
-        cost_terms.check_services(place, self.roles(place.num_workers).services, self)
-        compute = cost_terms.slowest(workload, place, batch, model)
-        groups, numels = cost_terms.buckets(workload, self.bucket_size)
-        traffic = [self._traffic(numel, place.num_workers) for numel in numels]
-        path = self._path(place)
-        wires = [self._wire(numel, path) for numel in numels]
-        codecs = [self._codec(numel, workload, place, model) for numel in numels]
-        seconds = [wire + codec for wire, codec in zip(wires, codecs, strict=True)]
-        exposed = cost_terms.exposed_time(compute, workload, groups, seconds, overlap=self.overlap)
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        traffic = [self._traffic(numel, placement.num_workers) for numel in numels]
+        path = self._path(placement)
+        network_times = [self._network_time(numel, path) for numel in numels]
+        codecs = [self._codec_time(numel, workload, placement, compute_model) for numel in numels]
+        seconds = [network_time + codec for network_time, codec in zip(network_times, codecs, strict=True)]
+        exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
         sent = sum(traffic, Traffic())
-        many = Traffic(nbytes=place.num_workers * sent.nbytes, messages=place.num_workers * sent.messages)
+        switch_traffic = Traffic(
+            nbytes=placement.num_workers * sent.nbytes, messages=placement.num_workers * sent.messages
+        )
         return Cost(
-            compute=compute.gradient + compute.update,
+            compute=compute.forward_backward + compute.update,
             exposed_communication=exposed,
             hidden_communication=sum(seconds) - exposed,
-            sent=(*[sent] * place.num_workers, *[many] * len(place.services)),
+            sent=(*[sent] * placement.num_workers, *[switch_traffic] * len(placement.services)),
             memory=self._memory(workload, compute.samples, max(numels, default=0)),
-            notes=self._notes(place),
+            notes=self._notes(placement),
         )
 
     def _memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
-        """A bucket that is no whole number of packets is copied, with what is missing."""
-        copied = numel * workload.element_size if numel % self.settings.width else 0
-        gradients: Gradients = "kept" if self.overlap else "moved"
-        return cost_terms.worker_memory(workload, samples, gradients=gradients, beside=copied)
+        """Return a worker's bytes by category, with a padded copy of a bucket that ends mid-packet."""
+        copied = numel * workload.element_size if numel % self.protocol_config.width else 0
+        gradients: GradientStorage = "kept" if self.overlap else "moved"
+        return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=copied)
 
     def _notes(self, place: Placement) -> tuple[str, ...]:
-        payload, mtu = self.settings.width * 4, _mtu(place)
+        payload, mtu = self.protocol_config.width * 4, _mtu(place)
         pools = 2 * self.slots * (payload + place.num_workers / 8)
         notes = [f"the switch keeps {pools:.0f} bytes of pools and bits; integers are made before and after the link"]
         if mtu is not None:
@@ -209,90 +220,92 @@ class SwitchML(Strategy):
         return tuple(notes)
 
     def _packets(self, numel: int) -> tuple[int, int]:
-        """Packets of a bucket with integers in them, and without."""
-        chunks = -(-numel // self.settings.width)
-        return chunks, extra_packets(chunks, self.slots, ahead=self.scale is None)
+        """Return a bucket's numbers of data packets and of header-only packets."""
+        chunks = -(-numel // self.protocol_config.width)
+        return chunks, extra_packets(chunks, self.slots, exponents_ahead=self.scale is None)
 
     def _traffic(self, numel: int, num_workers: int) -> Traffic:
         if num_workers == 1:
             return Traffic()
-        full, short = self._packets(numel)
-        return Traffic(nbytes=full * self.settings.packet_size + short * HEADER_SIZE, messages=full + short)
+        full, header_only = self._packets(numel)
+        return Traffic(
+            nbytes=full * self.protocol_config.packet_size + header_only * HEADER_SIZE, messages=full + header_only
+        )
 
-    def _path(self, place: Placement) -> Path | None:
-        """From a worker to the switch and back, for packets of all workers at once; None for a worker alone."""
+    def _path(self, place: Placement) -> SwitchPath | None:
+        """Return the path to the switch when all workers send at once, or None for a single worker."""
         workers = range(place.num_workers)
         if place.num_workers == 1:
             return None
-        switch, settings = place.num_workers, self.settings
-        up = cost_terms.transfer_time(place, [(worker, switch, settings.packet_size) for worker in workers])
-        down = cost_terms.transfer_time(place, [(switch, worker, settings.packet_size) for worker in workers])
-        there = max(place.route(worker, switch).latency for worker in workers)
-        back = max(place.route(switch, worker).latency for worker in workers)
-        rate = settings.packet_size / max(up - there, down - back)
-        return Path(round_trip=there + back, rate=rate)
+        switch, config = place.num_workers, self.protocol_config
+        up = cost_terms.transfer_time(place, [(worker, switch, config.packet_size) for worker in workers])
+        down = cost_terms.transfer_time(place, [(switch, worker, config.packet_size) for worker in workers])
+        up_latency = max(place.route(worker, switch).latency for worker in workers)
+        down_latency = max(place.route(switch, worker).latency for worker in workers)
+        bandwidth = config.packet_size / max(up - up_latency, down - down_latency)
+        return SwitchPath(round_trip=up_latency + down_latency, bandwidth=bandwidth)
 
-    def _wire(self, numel: int, path: Path | None) -> float:
+    def _network_time(self, numel: int, path: SwitchPath | None) -> float:
         if path is None or not numel:
             return 0.0
-        settings = self.settings
+        config = self.protocol_config
         return aggregation_time(
             path,
             num_packets=self._packets(numel)[0],
-            packet=settings.packet_size,
+            packet_bytes=config.packet_size,
             slots=self.slots,
             burst=self.burst,
-            ahead=self.scale is None,
+            exponents_ahead=self.scale is None,
         )
 
-    def _codec(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
-        """Seconds in which the slowest worker makes integers of numbers, and numbers of sums."""
+    def _codec_time(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
+        """Return the slowest worker's seconds for quantizing a bucket and dequantizing its sum."""
         if place.num_workers == 1:
             return 0.0
-        works = [make(numel, workload.element_size, workload.dtype) for make in (quantising, restoring)]
-        return sum(cost_terms.slowest_time(work, place, model) for work in works)
+        works = [make(numel, workload.element_size, workload.dtype) for make in (quantize_cost, dequantize_cost)]
+        return sum(cost_terms.slowest_op_time(work, place, model) for work in works)
 
 
 def _mtu(place: Placement) -> int | None:
-    """Bytes that a wire to the switch takes in a packet; None where no switch is known."""
+    """Return the MTU of the links to the switch in bytes, or None if the topology has no switch."""
     topology = place.cluster.topology
-    return None if isinstance(topology, Matrix) else topology.link.mtu or _USUAL_MTU
+    return None if isinstance(topology, Matrix) else topology.link.mtu or _DEFAULT_MTU
 
 
-class Aggregation(FunctionSum):
-    """A worker's exchange: buckets go through the switch one after another, in the order in which they are started.
+class SwitchExchange(FunctionGradReducer):
+    """Sums gradient buckets through the switch, one at a time and in the order they are started.
 
-    It has no state: packets are numbered anew when a run goes on, on the switch, too.
+    It has no state to checkpoint: on resume, the workers and the switch restart their sequence numbers.
     """
 
-    def __init__(self, strategy: SwitchML, ctx: Context, layouts: Sequence[Layout]) -> None:
+    def __init__(self, strategy: SwitchML, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
         self._ctx, self._control = ctx, _control_group(ctx)
-        self._sum = SwitchedSum(ctx, strategy.settings, ctx.num_workers)
+        self._sum = SwitchAllReduce(ctx, strategy.protocol_config, ctx.num_workers)
         super().__init__(ctx, self._sum, ctx.workers, "aggregation" if strategy.overlap else "")
 
     def close(self) -> None:
         """Tell the switch that this worker has finished."""
         super().close()
         end = torch.zeros(1, device=self._ctx.device)
-        wait_all(post_send(end, self._ctx.num_workers, self._control, _END))
+        wait_all(post_send(end, self._ctx.num_workers, self._control, _END_TAG))
         self._sum.close()
 
 
-class _Switch(Service):
+class _SwitchService(Service):
     def __init__(self, strategy: SwitchML, ctx: Context) -> None:
-        self._ctx, self._settings = ctx, strategy.settings
+        self._ctx, self._config = ctx, strategy.protocol_config
         self._control = _control_group(ctx)
 
     def run(self) -> None:
-        """Serve in a lane until every worker has said that it ends; what the lane then waits for never comes."""
+        """Serve packets in a daemon task until every worker has reported that it is finished."""
         ctx = self._ctx
-        ctx.spawn(lambda: serve(ctx, self._settings), "serve", daemon=True)
+        ctx.spawn(lambda: serve(ctx, self._config), "serve", daemon=True)
         ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
-        wait_all([work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _END)])
+        wait_all([work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _END_TAG)])
 
 
 def _control_group(ctx: Context) -> dist.ProcessGroup:
-    """For saying that the run ends, beside the lane that serves."""
+    """Create the process group for shutdown messages, which bypass the packet-serving task."""
     group = ctx.group(range(ctx.world_size))
     assert group is not None, "every rank is in it"
     return group

@@ -1,11 +1,11 @@
-"""Closed forms of SwitchML: how long a tensor takes through the switch, and what the wire allows at most.
+"""Analytical model of the time that SwitchML takes to aggregate a tensor.
 
-For P packets of b bytes, sent in bursts of u (P / 8 at most), on wires of B bytes per second with a round trip of RTT:
+For P packets of b bytes, sent in bursts of u (at most P / 8), with bandwidth B and round-trip time RTT:
 
     turn = RTT + 2 u b / B                  a burst goes up, and its sums come down
-    wire = (P - u) b / B                    the bursts after the first, if the wire never rests
+    link = (P - u) b / B                    the remaining bursts, if the link is never idle
     wait = floor((P - 1) / s) turn + floor(((P - 1) mod s) / u) u b / B         if all s slots wait for their results
-    T    = turn + max(wire, wait)
+    T    = turn + max(link, wait)
     T    = T + RTT + 2 u h / B              block floating point: first exponents, in headers of h bytes
 
 With u = 1 and s >= turn B / b this is about the paper's RTT + P b / B, and with fewer slots P RTT / s; the packets
@@ -21,26 +21,28 @@ from geartrain.strategies.servers.switchml.protocol.stream import burst_size
 
 
 @dataclass(frozen=True, kw_only=True)
-class Path:
-    """Between workers and switch: seconds there and back, bytes per second each way."""
+class SwitchPath:
+    """Round-trip seconds and one-way bytes per second between the workers and the switch."""
 
     round_trip: float
-    rate: float
+    bandwidth: float
 
 
-def aggregation_time(path: Path, *, num_packets: int, packet: int, slots: int, burst: int, ahead: bool) -> float:
-    """Seconds until all sums of a tensor are there; see the module.
+def aggregation_time(
+    path: SwitchPath, *, num_packets: int, packet_bytes: int, slots: int, burst: int, exponents_ahead: bool
+) -> float:
+    """Return the seconds until a worker has received all sums of a tensor.
 
     Args:
-        num_packets: P, with integers in them.
-        packet: b, bytes.
-        slots, burst: s and u.
-        ahead: exponents go a window ahead.
+        num_packets: Number of data packets, P in the module docstring.
+        packet_bytes: Packet size b.
+        slots, burst: Window size s and burst size u, in packets.
+        exponents_ahead: Whether exponents are sent one window before their data.
     """
-    together = min(slots, burst_size(num_packets, burst))
-    turn = path.round_trip + 2 * together * packet / path.rate
-    wire = (num_packets - together) * packet / path.rate
+    burst_packets = min(slots, burst_size(num_packets, burst))
+    burst_time = path.round_trip + 2 * burst_packets * packet_bytes / path.bandwidth
+    link_time = (num_packets - burst_packets) * packet_bytes / path.bandwidth
     rounds, rest = divmod(num_packets - 1, slots)
-    waiting = rounds * turn + rest // together * together * packet / path.rate
-    first = path.round_trip + 2 * together * HEADER_SIZE / path.rate if ahead else 0.0
-    return first + turn + max(wire, waiting)
+    window_time = rounds * burst_time + rest // burst_packets * burst_packets * packet_bytes / path.bandwidth
+    exponent_time = path.round_trip + 2 * burst_packets * HEADER_SIZE / path.bandwidth if exponents_ahead else 0.0
+    return exponent_time + burst_time + max(link_time, window_time)

@@ -1,16 +1,16 @@
-"""Stretches of models as people write them: one after another they compute what the whole model does."""
+"""Tests that stages extracted from unmodified models compose to the full model."""
 
 import pytest
 import torch
 from torch import nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply.stage_check import try_pieces
-from geartrain.distributed.parallel.apply.stage_module import Stretch
-from geartrain.models.tracing.meta_device import on_meta
-from geartrain.models.tracing.tracer import module_parts
-from geartrain.perf.workload.stages import linked
-from tests.distributed.parallel.pipelines import Tied, Written
+from geartrain.distributed.parallel.apply.stage_check import verify_stage_split
+from geartrain.distributed.parallel.apply.stage_module import StageModule
+from geartrain.models.tracing.meta_device import copy_to_meta
+from geartrain.models.tracing.tracer import module_blocks
+from geartrain.perf.workload.stages import merge_multi_output_blocks
+from tests.distributed.parallel.pipelines import NonSequentialModel, TiedWeightsTask
 
 
 class Layer(nn.Module):
@@ -25,7 +25,7 @@ class Layer(nn.Module):
 
 
 class Decoder(nn.Module):
-    """Places and masks are made between blocks; the scores are the embedding."""
+    """Decoder that builds positions and masks between blocks and ties its LM head to the embedding."""
 
     def __init__(self, width=4):
         super().__init__()
@@ -46,7 +46,7 @@ class Decoder(nn.Module):
 
 
 class Residual(Decoder):
-    """The sum is made between blocks, so that the model cannot be cut there."""
+    """Decoder with residual additions between blocks, which prevent a split there."""
 
     def forward(self, tokens):
         x = self.drop(self.token(tokens))
@@ -57,7 +57,7 @@ class Residual(Decoder):
         return self.norm(x)
 
 
-class Again(Decoder):
+class RepeatedBlockDecoder(Decoder):
     """The first block runs once more at the end."""
 
     def forward(self, tokens):
@@ -67,15 +67,15 @@ class Again(Decoder):
         return x
 
 
-def parts_of(model):
-    return linked(module_parts(model, [torch.zeros(1, 5, dtype=torch.long)]))
+def trace_blocks(model):
+    return merge_multi_output_blocks(module_blocks(model, [torch.zeros(1, 5, dtype=torch.long)]))
 
 
-@pytest.mark.parametrize(("kind", "count"), [(Decoder, 8), (Residual, 4), (Again, 2)])
-def test_one_after_another_they_are_the_whole_model(kind, count):
+@pytest.mark.parametrize(("kind", "count"), [(Decoder, 8), (Residual, 4), (RepeatedBlockDecoder, 2)])
+def test_chained_stages_match_full_model(kind, count):
     torch.manual_seed(0)
     model, tokens = kind(), torch.randint(7, (3, 5))
-    parts, shapes = parts_of(model), on_meta(model)
+    parts, shapes = trace_blocks(model), copy_to_meta(model)
     assert len(parts) == count
     whole = model(tokens)
     whole.square().sum().backward()
@@ -83,7 +83,7 @@ def test_one_after_another_they_are_the_whole_model(kind, count):
     for place in range(1, count):
         model.zero_grad()
         names = [[name for part in some for name in part.modules] for some in (parts[:place], parts[place:])]
-        first, second = (Stretch(model, shapes, mine) for mine in names)
+        first, second = (StageModule(model, shapes, mine) for mine in names)
         first.prepare(tokens)
         second.prepare(tokens)
         between = first(tokens)
@@ -95,8 +95,8 @@ def test_one_after_another_they_are_the_whole_model(kind, count):
             assert parameter.grad is gradient is None or parameter.grad.allclose(gradient, atol=1e-7)
 
 
-class Borrowing(Decoder):
-    """The scores are made with the weights of the embedding, and not by a module."""
+class FunctionalHeadDecoder(Decoder):
+    """Decoder that computes logits directly from the embedding weight."""
 
     def forward(self, tokens):
         x = self.token(tokens)
@@ -105,16 +105,16 @@ class Borrowing(Decoder):
         return x @ self.token.weight.T
 
 
-def test_what_another_stage_has_is_missed_loudly():
-    model, tokens = Borrowing(), torch.zeros(3, 5, dtype=torch.long)
-    parts = parts_of(model)
-    last = Stretch(model, on_meta(model), [name for part in parts[2:] for name in part.modules])
+def test_using_parameter_of_another_stage_raises():
+    model, tokens = FunctionalHeadDecoder(), torch.zeros(3, 5, dtype=torch.long)
+    parts = trace_blocks(model)
+    last = StageModule(model, copy_to_meta(model), [name for part in parts[2:] for name in part.modules])
     last.prepare(tokens)
     with pytest.raises(StrategyError, match=r"uses what another stage has .*'weight'"):
         last(torch.zeros(3, 5, 4), inputs=tokens)
 
 
-class Shaken(Written):
+class NoisyModel(NonSequentialModel):
     """Adds noise before the first block and takes it off after the last one."""
 
     def forward(self, x):
@@ -122,25 +122,25 @@ class Shaken(Written):
         return super().forward(x + noise) - noise
 
 
-class Noisy(Tied):
+class NoisyTask(TiedWeightsTask):
     def model(self, seed):
-        return Shaken(super().model(seed).blocks)
+        return NoisyModel(super().model(seed).blocks)
 
 
-class Penalised(Tied):
+class WeightPenaltyTask(TiedWeightsTask):
     """Its loss looks at weights that the last stage does not have."""
 
     def loss(self, model, batch):
         return super().loss(model, batch) + sum(p.square().sum() for p in model.parameters())
 
 
-@pytest.mark.parametrize("kind", [Noisy, Penalised])
-def test_what_stages_cannot_repeat_is_refused(kind):
+@pytest.mark.parametrize("kind", [NoisyTask, WeightPenaltyTask])
+def test_split_that_changes_loss_or_gradients_raises(kind):
     task = kind(width=3)
     model = task.model(0)
-    parts, shapes = linked(module_parts(model, [torch.zeros(1, 3).double()])), on_meta(model)
-    pieces = [Stretch(model, shapes, part.modules) for part in parts]
+    parts, shapes = merge_multi_output_blocks(module_blocks(model, [torch.zeros(1, 3).double()])), copy_to_meta(model)
+    pieces = [StageModule(model, shapes, part.modules) for part in parts]
     with pytest.raises(StrategyError, match="cannot cut deep into stages: its stages have a loss of"):
-        try_pieces(task, model, pieces, parts)
-    try_pieces(Tied(width=3), (whole := Tied(width=3).model(0)), [whole], parts[-1:])
+        verify_stage_split(task, model, pieces, parts)
+    verify_stage_split(TiedWeightsTask(width=3), (whole := TiedWeightsTask(width=3).model(0)), [whole], parts[-1:])
     assert all(parameter.grad is None for parameter in model.parameters())

@@ -1,4 +1,4 @@
-"""Which main threads are at work, and which have hung: judged from a second thread while the main one does it."""
+"""Tests of hang detection, probing the main thread from a second thread."""
 
 import os
 import subprocess
@@ -12,54 +12,59 @@ import pytest
 import torch
 
 from geartrain.engines.launch.watchdog import procfs
-from geartrain.engines.launch.watchdog.liveness import Activity, _state
+from geartrain.engines.launch.watchdog.liveness import LivenessProbe, _hash_stack
 
-pytestmark = pytest.mark.skipif(not procfs.KNOWN, reason="this system tells nothing of threads")
+pytestmark = pytest.mark.skipif(not procfs.AVAILABLE, reason="this system tells nothing of threads")
 SECONDS = 2.0
 
 
-def test_a_thread_that_others_keep_from_the_processor_is_not_idle(monkeypatch):
-    """On a busy machine it may have no turn between two looks; what it did not do then says nothing."""
-    activity, moment = Activity(), time.monotonic()
-    monkeypatch.setattr(Activity, "_does_something", lambda self: False)
-    monkeypatch.setattr(procfs, "turns", lambda thread: (1.0, 0.0))
+def test_descheduled_thread_is_not_idle(monkeypatch):
+    """On a busy host, a thread may get no CPU time between two checks."""
+    activity, moment = LivenessProbe(), time.monotonic()
+    monkeypatch.setattr(LivenessProbe, "_made_progress", lambda self: False)
+    monkeypatch.setattr(procfs, "scheduler_times", lambda thread: (1.0, 0.0))
     for wants, renewed in ((True, True), (False, False)):
-        monkeypatch.setattr(procfs, "wants_processor", lambda thread, wants=wants: wants)
-        activity.look()  # the first look knows of none before
-        activity.since = moment
-        activity.look()
-        assert (activity.since > moment) is renewed
+        monkeypatch.setattr(procfs, "is_runnable", lambda thread, wants=wants: wants)
+        activity.check()  # the first look knows of none before
+        activity.last_active = moment
+        activity.check()
+        assert (activity.last_active > moment) is renewed
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_process_looks_at_its_own_main_thread():
+def test_forked_process_probes_its_own_main_thread():
     process = os.fork()
     if process == 0:
-        os._exit(Activity()._thread != threading.get_native_id())
+        os._exit(LivenessProbe()._thread != threading.get_native_id())
     assert os.waitpid(process, 0)[1] == 0
 
 
 @pytest.mark.parametrize(("sleeps", "works"), [((None, 7, 7, 7), True), ((None, 7, 8, 9), False)])
-def test_a_sleep_is_known_whose_begin_was_missed(monkeypatch, sleeps, works):
+def test_sleep_is_recognized_if_its_start_was_missed(monkeypatch, sleeps, works):
     """On a busy machine a thread may be on its way into a sleep when it is first looked at."""
-    activity, sleeps = Activity(), iter(sleeps)
-    for name, value in {"turns": (1.0, 0.0), "wants_processor": False, "transferred": 0, "work_of_children": 0}.items():
+    activity, sleeps = LivenessProbe(), iter(sleeps)
+    for name, value in {
+        "scheduler_times": (1.0, 0.0),
+        "is_runnable": False,
+        "io_bytes": 0,
+        "descendant_activity": 0,
+    }.items():
         monkeypatch.setattr(procfs, name, lambda *_, value=value: value)
-    monkeypatch.setattr(procfs, "sleep_number", lambda thread: next(sleeps))
-    monkeypatch.setattr(Activity, "_sample", lambda self: ([1, 1, 1], False))
-    monkeypatch.setattr(Activity, "_is_busy", lambda self: False)
-    activity._others = (0, 0)
-    assert [activity._does_something() for _ in range(4)] == [True, True, works, works]
+    monkeypatch.setattr(procfs, "sleep_id", lambda thread: next(sleeps))
+    monkeypatch.setattr(LivenessProbe, "_sample", lambda self: ([1, 1, 1], False))
+    monkeypatch.setattr(LivenessProbe, "_is_busy", lambda self: False)
+    activity._external_activity = (0, 0)
+    assert [activity._made_progress() for _ in range(4)] == [True, True, works, works]
 
 
-def idle_after(function):
-    """(seconds for which the main thread had done nothing when a function came to its end, whether in a busy loop)."""
-    activity, stop, found = Activity(), threading.Event(), deque([(0.0, False)], maxlen=1)
+def measure_idle_time(function):
+    """Run `function` and return the main thread's final idle seconds and whether it was spinning."""
+    activity, stop, found = LivenessProbe(), threading.Event(), deque([(0.0, False)], maxlen=1)
 
     def watch():
         while not stop.wait(0.1):
-            activity.look()
-            found.append((time.monotonic() - activity.since, activity.loops))
+            activity.check()
+            found.append((time.monotonic() - activity.last_active, activity.spinning))
 
     thread = threading.Thread(target=watch)
     thread.start()
@@ -150,8 +155,8 @@ def waits_for_a_process_that_works(until):
 @pytest.mark.parametrize(
     "function", [sleeps_again_and_again, spins, waits_for_a_value, waits_for_any_value, waits_for_a_lock]
 )
-def test_hangs(function):
-    idle, loops = idle_after(function)
+def test_hung_thread_is_reported_idle(function):
+    idle, loops = measure_idle_time(function)
     assert idle > SECONDS / 4
     assert loops == (function in (spins, waits_for_a_value, waits_for_any_value))
 
@@ -159,18 +164,18 @@ def test_hangs(function):
 @pytest.mark.parametrize(
     "function", [sleeps_once, multiplies, counts, counts_words, reads, reads_values, waits_for_a_process_that_works]
 )
-def test_is_at_work(function):
-    idle, _ = idle_after(function)
+def test_working_thread_is_reported_active(function):
+    idle, _ = measure_idle_time(function)
     assert idle < SECONDS * 0.7
 
 
-def watched(function):
-    """Run a function while another thread looks at its variables again and again; how often it did."""
+def run_while_sampling(function):
+    """Run `function` while another thread samples its variables, and return the number of samples."""
     stop, main, looks = threading.Event(), threading.get_ident(), [0]
 
     def look():
         while not stop.is_set():
-            _state(sys._current_frames()[main], with_variables=True)
+            _hash_stack(sys._current_frames()[main], with_variables=True)
             looks[0] += 1
 
     thread = threading.Thread(target=look)
@@ -183,7 +188,7 @@ def watched(function):
     return looks[0]
 
 
-def test_what_a_function_lets_go_is_not_kept_alive():
+def test_sampling_does_not_keep_locals_alive():
     class Big:
         pass
 
@@ -195,23 +200,23 @@ def test_what_a_function_lets_go_is_not_kept_alive():
             alive[gone() is not None] += 1
 
     alive = {True: 0, False: 0}
-    assert watched(drops) > 10
+    assert run_while_sampling(drops) > 10
     assert alive[True] <= 1 + alive[False] // 1000  # the other thread may hold one for the moment of its look
 
 
 @pytest.mark.parametrize("text", ["(lambda value, more=added: value + more)(number)", "added + number"])
-def test_code_that_is_evaluated_finds_its_variables(text):
+def test_sampling_does_not_break_eval(text):
     def evaluates(added=1):
         for number in range(20_000):
             assert eval(text) == number + 1
 
-    assert watched(evaluates) > 10
+    assert run_while_sampling(evaluates) > 10
 
 
-def test_code_that_is_executed_keeps_what_it_sets():
+def test_sampling_does_not_break_exec_assignments():
     def executes(value=0):
         found = {}
         exec("for value in range(100_000): same = value\nassert same == value == 99_999\nfound['end'] = value")
         return found["end"]
 
-    assert watched(lambda: [executes() for _ in range(10)]) > 10
+    assert run_while_sampling(lambda: [executes() for _ in range(10)]) > 10

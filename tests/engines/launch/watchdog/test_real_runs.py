@@ -1,4 +1,4 @@
-"""A real run that cannot go on ends with the rank to blame, or with who waits for whom; a slow rank is no such run."""
+"""Tests that the watchdog diagnoses hung real runs and tolerates slow ranks."""
 
 import os
 import signal
@@ -12,24 +12,24 @@ import pytest
 from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.cluster.placement import ServicePlace
+from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.log import RunRecord
 from tests.engines import programs
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[4]
-PATIENCE = 2.0
+TIMEOUT = 2.0
 
 
 def run(main, services=0) -> RunRecord:
-    places = [ServicePlace("server")] * services
-    return RealEngine(patience=PATIENCE).run(main, load_cluster("ethernet-1g"), workers=2, services=places)
+    places = [ServicePlacement("server")] * services
+    return RealEngine(timeout=TIMEOUT).run(main, load_cluster("ethernet-1g"), workers=2, services=places)
 
 
 def script(tmp_path, text, **options):
     path = tmp_path / "script.py"
     path.write_text(f"import sys, torch, torch.distributed as dist\n{text}", encoding="utf-8")
-    return launch_script(path, ranks=2, patience=PATIENCE, **options)
+    return launch_script(path, ranks=2, timeout=TIMEOUT, **options)
 
 
 def test_a_rank_that_returns_early_is_named():
@@ -55,7 +55,7 @@ def test_a_script_that_ends_early_is_named(text, tmp_path):
         script(tmp_path, text)
 
 
-def test_a_cycle_of_receives_is_told():
+def test_receive_cycle_raises_deadlock_error():
     with pytest.raises(DeadlockError) as caught:
         run(programs.receive_cycle)
     assert "rank 0 (worker)  waits in recv from group rank 1, tag 0" in str(caught.value)
@@ -77,13 +77,13 @@ def test_a_script_that_hangs_in_a_call_of_its_own_is_blamed(text, line, tmp_path
     assert "rank 0 (worker)  waits in barrier" in str(caught.value) and line in str(caught.value)
 
 
-def test_a_thread_that_keeps_a_process_for_good_is_noticed(tmp_path):
+def test_thread_blocking_exit_is_detected(tmp_path):
     text = 'import os, queue, threading\nif os.environ["RANK"] == "1":\n'
     with pytest.raises(RankFailed, match=r"rank 1 \(worker\) has made no progress for(.*\n)+.*rank 0 .*has ended"):
         script(tmp_path, f"{text}    threading.Thread(target=queue.Queue().get).start()\n")
 
 
-def test_lines_may_be_long_and_in_any_alphabet(tmp_path):
+def test_long_unicode_source_line_is_truncated(tmp_path):
     text = f'dist.init_process_group("gloo")\ndist.recv(torch.ones(1), 1 - dist.get_rank())  # {"等待其他进程" * 500}\n'
     with pytest.raises(DeadlockError, match="等待其他进程") as caught:
         script(tmp_path, text)
@@ -101,18 +101,18 @@ def test_lines_may_be_long_and_in_any_alphabet(tmp_path):
 def test_a_server_that_hangs_is_blamed(how, says):
     begun = time.monotonic()
     with pytest.raises(RankFailed, match=rf"rank 2 \(server\) .*{says}") as caught:
-        run(programs.Fails(how, rank=2), services=1)
+        run(programs.FailingProgram(how, rank=2), services=1)
     assert time.monotonic() - begun < 15
     assert (caught.value.rank, caught.value.step) == (2, 3)
 
 
 @pytest.mark.parametrize("how", ["computes", "sleeps"])
 def test_a_rank_that_is_slow_is_waited_for(how, capfd):
-    assert run(programs.Slow(how, 2.5 * PATIENCE)).results == [2.0, 2.0]
+    assert run(programs.SlowRankProgram(how, 2.5 * TIMEOUT)).results == [2.0, 2.0]
     assert "all other ranks have waited for rank 1 (worker)" in capfd.readouterr().err
 
 
-def test_ranks_and_what_they_started_end_with_a_parent_that_is_killed(tmp_path):
+def test_killing_parent_stops_ranks_and_their_children(tmp_path):
     command = [sys.executable, "-m", "tests.engines.real.killed_run", str(tmp_path)]
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, cwd=ROOT, env=environ, stdout=subprocess.PIPE, text=True) as program:

@@ -1,4 +1,4 @@
-"""The baton: who runs when, in virtual time, the same in every run."""
+"""Tests that the scheduler runs threads deterministically in virtual time order."""
 
 import threading
 from collections.abc import Callable
@@ -11,44 +11,44 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from geartrain.common.errors import GeartrainError, RankFailed
-from geartrain.engines.simulated.core.network import Network
-from geartrain.engines.simulated.core.scheduler import Event, Kernel, Stopped
+from geartrain.engines.simulated.core.network import FluidNetwork
+from geartrain.engines.simulated.core.scheduler import Scheduler, SimEvent, SimulationStopped
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute import Constant, Roofline
-from geartrain.perf.trace.split import split
+from geartrain.perf.compute.compute import ConstantCompute, Roofline
+from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
 
 
-def run(*bodies: Callable[[Kernel], Any], ranks: list[int] | None = None) -> tuple[Kernel, list[Any]]:
-    """Activities on a kernel without any ranks around them."""
+def run(*bodies: Callable[[Scheduler], Any], ranks: list[int] | None = None) -> tuple[Scheduler, list[Any]]:
+    """Run `bodies` as simulated threads on a bare scheduler."""
 
     def explain(error: BaseException | None, activity: Any) -> BaseException:
         return error or GeartrainError(f"stuck: {activity}")
 
-    kernel = Kernel(Network([1.0]), explain)
+    kernel = Scheduler(FluidNetwork([1.0]), explain)
     made = [
-        kernel.add((ranks or list(range(len(bodies))))[at], "", lambda body=body: body(kernel))
+        kernel.add_thread((ranks or list(range(len(bodies))))[at], "", lambda body=body: body(kernel))
         for at, body in enumerate(bodies)
     ]
     kernel.run()
     return kernel, [activity.result for activity in made]
 
 
-def sleep(kernel: Kernel, seconds: float) -> None:
-    kernel.wait(Event("sleep"), deadline=kernel.me().now + seconds)
+def sleep(kernel: Scheduler, seconds: float) -> None:
+    kernel.wait(SimEvent("sleep"), deadline=kernel.current_thread().now + seconds)
 
 
 def test_smallest_time_runs_first_and_ties_go_to_the_lower_rank():
     order: list[tuple[str, float]] = []
 
-    def body(name: str, naps: list[float]) -> Callable[[Kernel], None]:
-        def steps(kernel: Kernel) -> None:
+    def body(name: str, naps: list[float]) -> Callable[[Scheduler], None]:
+        def steps(kernel: Scheduler) -> None:
             for nap in naps:
                 sleep(kernel, nap)
-                order.append((name, kernel.me().now))
+                order.append((name, kernel.current_thread().now))
 
         return steps
 
@@ -56,16 +56,16 @@ def test_smallest_time_runs_first_and_ties_go_to_the_lower_rank():
     assert order == [("a", 1.0), ("a", 2.0), ("b", 2.0), ("c", 2.0), ("c", 3.0)]
 
 
-def test_a_clock_runs_ahead_while_computing_and_waits_to_be_overtaken_before_it_looks():
+def test_thread_clock_runs_ahead_until_sync():
     order: list[str] = []
 
-    def far(kernel: Kernel) -> None:
+    def far(kernel: Scheduler) -> None:
         kernel.charge(5.0)
-        order.append("far computed")  # no switch: nothing of the world was touched
+        order.append("far computed")  # no switch: no shared state was accessed
         kernel.sync()
         order.append("far looks")
 
-    def near(kernel: Kernel) -> None:
+    def near(kernel: Scheduler) -> None:
         kernel.charge(1.0)
         kernel.sync()
         order.append("near looks")
@@ -76,26 +76,26 @@ def test_a_clock_runs_ahead_while_computing_and_waits_to_be_overtaken_before_it_
 
 
 def test_an_event_does_not_move_a_clock_back():
-    event = Event()
+    event = SimEvent()
 
-    def ahead(kernel: Kernel) -> float:
+    def ahead(kernel: Scheduler) -> float:
         kernel.charge(9.0)
         assert kernel.wait(event)
-        return kernel.me().now
+        return kernel.current_thread().now
 
-    def fires(kernel: Kernel) -> float:
+    def fires(kernel: Scheduler) -> float:
         sleep(kernel, 3.0)
         kernel.fire(event)
-        return kernel.me().now
+        return kernel.current_thread().now
 
     assert run(ahead, fires)[1] == [9.0, 3.0]
 
 
-def test_kernel_time_never_decreases():
+def test_scheduler_time_never_decreases():
     seen: list[float] = []
 
-    def body(nap: float) -> Callable[[Kernel], None]:
-        def steps(kernel: Kernel) -> None:
+    def body(nap: float) -> Callable[[Scheduler], None]:
+        def steps(kernel: Scheduler) -> None:
             for turn in range(20):
                 kernel.charge(nap * (turn % 3))
                 kernel.sync()
@@ -109,64 +109,71 @@ def test_kernel_time_never_decreases():
     assert seen == sorted(seen)
 
 
-def test_a_deadline_ends_the_wait_and_nothing_else():
-    event = Event()
+def test_deadline_ends_wait_without_cancelling_event():
+    event = SimEvent()
 
-    def waits(kernel: Kernel) -> Any:
+    def waits(kernel: Scheduler) -> Any:
         first = kernel.wait(event, deadline=2.0)
-        at = kernel.me().now
-        return first, at, kernel.wait(event, deadline=9.0), kernel.me().now, kernel.wait(event), kernel.me().now
+        at = kernel.current_thread().now
+        return (
+            first,
+            at,
+            kernel.wait(event, deadline=9.0),
+            kernel.current_thread().now,
+            kernel.wait(event),
+            kernel.current_thread().now,
+        )
 
-    def fires(kernel: Kernel) -> None:
+    def fires(kernel: Scheduler) -> None:
         sleep(kernel, 5.0)
         kernel.fire(event)
 
     assert run(waits, fires)[1][0] == (False, 2.0, True, 5.0, True, 5.0)
 
 
-def test_a_deadline_in_the_past_looks_and_goes_on():
-    event = Event()
+def test_past_deadline_polls_without_blocking():
+    event = SimEvent()
 
-    def waits(kernel: Kernel) -> Any:
+    def waits(kernel: Scheduler) -> Any:
         kernel.charge(4.0)
-        return kernel.wait(event, deadline=1.0), kernel.me().now
+        return kernel.wait(event, deadline=1.0), kernel.current_thread().now
 
-    def fires(kernel: Kernel) -> None:
+    def fires(kernel: Scheduler) -> None:
         sleep(kernel, 3.0)
         kernel.fire(event)
 
     assert run(waits, fires)[1][0] == (True, 4.0)
 
 
-def test_timers_run_in_order_between_activities():
+def test_timers_run_in_order_between_threads():
     order: list[Any] = []
 
-    def body(kernel: Kernel) -> None:
-        kernel.at(2.0, lambda: order.append(("second", kernel.now)))
-        kernel.at(1.0, lambda: order.append(("first", kernel.now)))
+    def body(kernel: Scheduler) -> None:
+        kernel.call_at(2.0, lambda: order.append(("second", kernel.now)))
+        kernel.call_at(1.0, lambda: order.append(("first", kernel.now)))
         sleep(kernel, 1.5)
         order.append("between")
         sleep(kernel, 1.0)
 
     run(body)
     assert order == [("first", 1.0), "between", ("second", 2.0)]
-    kernel = Kernel(Network([1.0]), lambda *_: GeartrainError())
+    kernel = Scheduler(FluidNetwork([1.0]), lambda *_: GeartrainError())
     kernel.now = 3.0
     with pytest.raises(AssertionError, match="before now"):
-        kernel.at(2.0, lambda: None)
+        kernel.call_at(2.0, lambda: None)
 
 
-def test_polling_lets_others_get_on_and_ends_soon():
-    event = Event()
+def test_polling_yields_and_skips_to_next_event():
+    event = SimEvent()
     looks = 0
 
-    def polls(kernel: Kernel) -> float:
+    def polls(kernel: Scheduler) -> float:
         nonlocal looks
         while not kernel.poll(event):
             looks += 1
-        return kernel.me().now
+        return kernel.current_thread().now
 
-    def fires(kernel: Kernel) -> None:
+    def fires(kernel: Scheduler) -> None:
         sleep(kernel, 1000.0)
         kernel.fire(event)
 
@@ -175,22 +182,22 @@ def test_polling_lets_others_get_on_and_ends_soon():
     assert looks < 200
 
 
-def test_a_poll_that_nothing_can_end_stops_the_run():
+def test_endless_poll_stops_run():
     with pytest.raises(GeartrainError, match="stuck"):
-        run(lambda kernel: [None for _ in iter(lambda: kernel.poll(Event()), True)])
+        run(lambda kernel: [None for _ in iter(lambda: kernel.poll(SimEvent()), True)])
 
 
-def test_an_error_stops_all_others_where_they_stand():
+def test_error_stops_all_other_threads():
     ends: list[str] = []
 
-    def stands(kernel: Kernel) -> None:
+    def stands(kernel: Scheduler) -> None:
         try:
-            kernel.wait(Event("nothing"))
-        except Stopped:
+            kernel.wait(SimEvent("nothing"))
+        except SimulationStopped:
             ends.append("stopped")
             raise
 
-    def fails(kernel: Kernel) -> None:
+    def fails(kernel: Scheduler) -> None:
         sleep(kernel, 1.0)
         raise ValueError("mine")
 
@@ -200,20 +207,20 @@ def test_an_error_stops_all_others_where_they_stand():
     assert not [t for t in threading.enumerate() if t.name.startswith("rank ")]
 
 
-def test_a_thread_from_outside_is_refused():
-    kernel = Kernel(Network([1.0]), lambda *_: GeartrainError())
+def test_call_from_unmanaged_thread_raises():
+    kernel = Scheduler(FluidNetwork([1.0]), lambda *_: GeartrainError())
     with pytest.raises(GeartrainError, match=r"ctx\.spawn"):
         kernel.sync()
 
 
-# --- lanes ------------------------------------------------------------------------------------------------------------
+# --- background tasks ---
 
 
 def simulated(main: Callable[[Context], Any], workers: int = 2, **options: Any) -> Any:
     return SimulatedEngine(options.pop("compute", None)).run(main, CLUSTER, workers=workers, **options)
 
 
-def test_a_lane_has_its_creators_grad_mode_and_a_random_stream_of_its_own():
+def test_background_task_inherits_grad_mode_and_has_own_rng():
     def main(ctx: Context) -> Any:
         torch.manual_seed(0)
         found: dict[str, Any] = {}
@@ -235,11 +242,11 @@ def test_a_lane_has_its_creators_grad_mode_and_a_random_stream_of_its_own():
 
     one, other = simulated(main).results
     assert (one[0][0], one[1][0]) == (True, False)
-    assert one[2:] == other[2:]  # both ranks gave their main program the same seed, and no lane drew from it
+    assert one[2:] == other[2:]  # same seed in both main threads, untouched by the tasks
     assert len({one[0][1], one[1][1], other[0][1], other[1][1], one[2], one[3]}) == 6
 
 
-def test_an_exception_in_a_lane_fails_its_rank():
+def test_exception_in_background_task_fails_rank():
     def main(ctx: Context) -> None:
         def fails() -> None:
             ctx.clock.sleep(1.0)
@@ -254,7 +261,7 @@ def test_an_exception_in_a_lane_fails_its_rank():
     assert caught.value.rank == 1
 
 
-def test_a_daemon_lane_ends_with_the_run_and_no_thread_stays():
+def test_daemon_task_ends_with_run_without_leaking_threads():
     def main(ctx: Context) -> str:
         ctx.spawn(lambda: ctx.queue().get(), "waits", daemon=True)
         ctx.clock.sleep(1.0)
@@ -264,7 +271,7 @@ def test_a_daemon_lane_ends_with_the_run_and_no_thread_stays():
     assert not [t for t in threading.enumerate() if t.name.startswith("rank ")]
 
 
-def test_lanes_of_a_rank_overlap_in_virtual_time():
+def test_background_tasks_overlap_in_virtual_time():
     def main(ctx: Context) -> float:
         lanes = [ctx.spawn(lambda: ctx.clock.sleep(2.0), f"lane{k}") for k in range(3)]
         for lane in lanes:
@@ -274,7 +281,7 @@ def test_lanes_of_a_rank_overlap_in_virtual_time():
     assert simulated(main).results == [2.0, 2.0]
 
 
-# --- the same again, and overlap --------------------------------------------------------------------------------------
+# --- determinism and overlap ---
 
 
 def data_parallel(ctx: Context) -> list[float]:
@@ -295,20 +302,20 @@ def data_parallel(ctx: Context) -> list[float]:
     return losses
 
 
-def test_two_runs_give_the_same_history_to_the_bit():
+def test_runs_are_bitwise_deterministic():
     first, second = (simulated(data_parallel, 3, compute=Roofline()) for _ in range(2))
     assert first.results == second.results
     assert first.logs == second.logs
     assert first.link_bytes == second.link_bytes
 
 
-def test_charges_fall_inside_backward_so_that_communication_is_hidden_behind_it():
-    for rank in split(simulated(data_parallel, 2, compute=Constant(100e-6))).ranks:
-        last = rank.steps[-1].shares  # DDP has put its buckets into the order of backward by then
+def test_communication_overlaps_with_backward():
+    for rank in break_down_run(simulated(data_parallel, 2, compute=ConstantCompute(100e-6))).ranks:
+        last = rank.steps[-1].times  # DDP has put its buckets into the order of backward by then
         assert 0.0 < last.exposed_communication < 0.5 * (last.exposed_communication + last.hidden_communication)
 
 
-def test_collectives_meet_at_the_latest_entry():
+def test_collective_starts_when_last_rank_enters():
     def main(ctx: Context) -> float:
         ctx.clock.sleep(float(ctx.rank))
         x = torch.ones(2)

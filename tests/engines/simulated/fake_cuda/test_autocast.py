@@ -1,27 +1,39 @@
-"""Autocast for CUDA gives operations the types that PyTorch gives them on a device."""
+"""Tests that fake CUDA autocast picks the same dtypes as PyTorch does on a GPU."""
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from geartrain.engines.simulated.fake_cuda.autocast import ASKED, BANNED, LOWER, NORMS, WIDEST
+from geartrain.engines.simulated.fake_cuda.autocast import (
+    BANNED_OP,
+    FP32_DTYPE_ARG_OPS,
+    LOWER_PRECISION_OPS,
+    NORM_DTYPE_OVERLOADS,
+    PROMOTE_OPS,
+)
 from geartrain.engines.simulated.fake_cuda.backend import core
-from tests.engines.simulated.fake_cuda.child import with_gpus
+from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 
 
-def test_lists_name_what_pytorch_casts_for_cuda():
+def test_op_lists_match_pytorch_cuda_autocast():
     cast = {
         name.removeprefix("aten::")
         for name in core._dispatch_get_all_op_names()
         if core._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA")
     }
-    assert {*LOWER, *WIDEST, *ASKED, *NORMS, BANNED} <= cast
-    assert "exp" in cast - {*LOWER, *WIDEST, *ASKED, *NORMS, BANNED}  # all others run in fp32
+    assert {*LOWER_PRECISION_OPS, *PROMOTE_OPS, *FP32_DTYPE_ARG_OPS, *NORM_DTYPE_OVERLOADS, BANNED_OP} <= cast
+    assert "exp" in cast - {
+        *LOWER_PRECISION_OPS,
+        *PROMOTE_OPS,
+        *FP32_DTYPE_ARG_OPS,
+        *NORM_DTYPE_OVERLOADS,
+        BANNED_OP,
+    }  # all others run in fp32
 
 
 @pytest.mark.multi
-def test_types_of_results():
+def test_autocast_output_dtypes():
     def work(rank):
         x, half = torch.randn(4, 4, device=0), torch.randn(4, 4, device=0, dtype=torch.float16)
         layer = nn.Linear(4, 4, device=0)
@@ -46,7 +58,7 @@ def test_types_of_results():
         found["after"] = x @ x
         return {name: str(value.dtype).removeprefix("torch.") for name, value in found.items()}
 
-    assert with_gpus(work) == {
+    assert with_fake_gpus(work) == {
         "linear": "bfloat16",
         "matmul": "bfloat16",
         "softmax": "float32",
@@ -73,16 +85,16 @@ def test_a_weight_is_cast_once_and_gets_one_gradient():
             layer(layer(x)).float().sum().backward()
         return rank.seen[: rank.seen.index("sum")].count("_to_copy"), str(layer.weight.grad.dtype)
 
-    assert with_gpus(work) == (3, "torch.float32")  # the weight, the input, and `float()`
+    assert with_fake_gpus(work) == (3, "torch.float32")  # the weight, the input, and `float()`
 
 
 @pytest.mark.multi
-def test_binary_cross_entropy_is_refused():
+def test_binary_cross_entropy_raises_under_autocast():
     def work(rank):
         with torch.autocast("cuda"), pytest.raises(RuntimeError, match="unsafe to autocast"):
             F.binary_cross_entropy(torch.rand(2, device=0), torch.ones(2, device=0))
 
-    with_gpus(work)
+    with_fake_gpus(work)
 
 
 @pytest.mark.multi
@@ -99,4 +111,4 @@ def test_the_gradient_scaler_skips_a_step_with_infinite_gradients():
             found.append((weight.tolist(), scaler.get_scale()))
         return found
 
-    assert with_gpus(work) == [([1.0, 1.0], 2.0), ([0.5, 0.5], 2.0)]
+    assert with_fake_gpus(work) == [([1.0, 1.0], 2.0), ([0.5, 0.5], 2.0)]

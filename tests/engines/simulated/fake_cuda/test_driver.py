@@ -1,4 +1,4 @@
-"""What `torch.cuda` and `torch.accelerator` say of GPUs that are not there."""
+"""Tests `torch.cuda` and `torch.accelerator` on fake CUDA devices."""
 
 import gc
 import os
@@ -6,22 +6,22 @@ import os
 import pytest
 import torch
 
-from geartrain.engines.simulated.fake_cuda import Devices
+from geartrain.engines.simulated.fake_cuda import FakeGpuSpec
 from geartrain.perf.cluster.load import load_cluster
-from tests.engines.simulated.fake_cuda.child import with_gpus
+from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 
 pytestmark = pytest.mark.multi
 
-T4 = Devices("NVIDIA T4", count=4, memory=16 << 30, capability=(7, 5), multiprocessors=40)
+T4 = FakeGpuSpec("NVIDIA T4", count=4, memory=16 << 30, capability=(7, 5), multiprocessors=40)
 
 
-def test_devices_are_those_of_the_cluster():
+def test_gpu_spec_matches_cluster():
     device = load_cluster("dgx-h100").nodes[0].device
-    devices = Devices.of(device, count=8, local=3)
+    devices = FakeGpuSpec.from_device(device, count=8, local=3)
     assert (devices.name, devices.capability, devices.multiprocessors) == ("NVIDIA H100-SXM5", (9, 0), 132)
 
 
-def test_properties():
+def test_device_properties():
     def work(rank):
         cuda, properties = torch.cuda, torch.cuda.get_device_properties(3)
         return (
@@ -32,7 +32,7 @@ def test_properties():
             (torch.backends.cuda.is_built(), torch.backends.cudnn.is_available(), len(cuda.nccl.version())),
         )
 
-    assert with_gpus(work, devices=T4) == (
+    assert with_fake_gpus(work, devices=T4) == (
         (True, 4, "NVIDIA T4", (7, 5)),
         (16 << 30, 7, 40),
         (False, "cuda"),
@@ -41,7 +41,7 @@ def test_properties():
     )
 
 
-def test_the_current_device():
+def test_current_device_can_be_set():
     def work(rank):
         found = [torch.cuda.current_device()]
         torch.cuda.set_device("cuda:2")
@@ -54,18 +54,18 @@ def test_the_current_device():
             torch.cuda.set_device(4)
         return found
 
-    assert with_gpus(work, devices=T4) == [0, 2, True, 1, 3]
+    assert with_fake_gpus(work, devices=T4) == [0, 2, True, 1, 3]
 
 
-def test_devices_may_be_hidden():
+def test_cuda_visible_devices_limits_device_count():
     def work(rank):
         os.environ["CUDA_VISIBLE_DEVICES"] = "2,3"
         return torch.cuda.device_count()
 
-    assert with_gpus(work, devices=T4) == 2
+    assert with_fake_gpus(work, devices=T4) == 2
 
 
-def test_memory_is_that_of_tensors_until_nothing_holds_them():
+def test_allocated_memory_tracks_live_tensors():
     def work(rank):
         cuda, found = torch.cuda, []
         x = torch.zeros(1 << 18, device=0, requires_grad=True)  # 1 MiB
@@ -82,12 +82,12 @@ def test_memory_is_that_of_tensors_until_nothing_holds_them():
         found += [cuda.memory_allocated(), cuda.memory_allocated(1), len(cuda.memory_summary()) > 1000]
         return [value if isinstance(value, bool) else value / 2**20 for value in found]
 
-    assert with_gpus(work) == [1, 2, 1, 3, 1, 2, 0, 0, True]
+    assert with_fake_gpus(work) == [1, 2, 1, 3, 1, 2, 0, 0, True]
 
 
-def test_too_little_memory_is_an_error_of_pytorch():
+def test_exceeding_capacity_raises_out_of_memory():
     def work(rank):
-        torch.utils.deterministic.fill_uninitialized_memory = False  # so that none of it is taken
+        torch.utils.deterministic.fill_uninitialized_memory = False  # avoids committing real memory
         kept = torch.empty(10 << 30, dtype=torch.uint8, device=0)
         with pytest.raises(
             torch.cuda.OutOfMemoryError, match=r"allocate 7\.00 GiB\. GPU 0 has a total capacity of 16\.00"
@@ -95,7 +95,7 @@ def test_too_little_memory_is_an_error_of_pytorch():
             torch.empty(7 << 30, dtype=torch.uint8, device=0)
         return torch.cuda.mem_get_info()[0] >> 30, kept.numel() >> 30
 
-    assert with_gpus(work, devices=T4) == (6, 10)
+    assert with_fake_gpus(work, devices=T4) == (6, 10)
 
 
 def test_streams_and_events_are_on_virtual_time():
@@ -107,7 +107,7 @@ def test_streams_and_events_are_on_virtual_time():
         with torch.cuda.stream(side):
             rank.streams.launch(0.0, 1.0, engine="copies")
             assert torch.cuda.current_stream() == side != torch.cuda.default_stream()
-        found = [side.query(), rank.streams.end(side.key)]
+        found = [side.query(), rank.streams.end_time(side.key)]
         side.wait_stream(torch.cuda.current_stream())
         end.record(side)
         with pytest.raises(RuntimeError, match="must be completed"):
@@ -115,7 +115,7 @@ def test_streams_and_events_are_on_virtual_time():
         torch.cuda.synchronize()
         return [*found, end.query(), start.elapsed_time(end), rank.streams.host.now]
 
-    assert with_gpus(work) == [False, 1.0, True, 2000.0, 2.0]
+    assert with_fake_gpus(work) == [False, 1.0, True, 2000.0, 2.0]
 
 
 def test_pinned_memory():
@@ -127,7 +127,7 @@ def test_pinned_memory():
         moved = batch.to("cuda", non_blocking=True)
         return batch.is_pinned(), pinned.is_pinned(), torch.ones(1).is_pinned(), moved.tolist(), pinned.device.type
 
-    assert with_gpus(work) == (True, True, False, [0.0, 1.0], "cpu")
+    assert with_fake_gpus(work) == (True, True, False, [0.0, 1.0], "cpu")
 
 
 @pytest.mark.parametrize(
@@ -138,15 +138,15 @@ def test_pinned_memory():
         lambda: torch.ones(2).pin_memory(),
     ],
 )
-def test_whatever_pins_memory_may_be_the_first_use_of_a_gpu(pin):
+def test_pinning_memory_activates_fake_cuda(pin):
     def work(rank):
         return torch.zeros(2).is_pinned(), rank.report.used, pin().is_pinned(), rank.report.used
 
-    assert with_gpus(work) == (False, False, True, True)
+    assert with_fake_gpus(work) == (False, False, True, True)
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
-def test_a_compiler_finds_the_functions_that_it_knows():
+def test_compilers_recognize_patched_factories():
     plain = torch.zeros, torch.Tensor.new_zeros
 
     def work(rank):
@@ -154,14 +154,14 @@ def test_a_compiler_finds_the_functions_that_it_knows():
         torch.compile(lambda x: x, backend="eager")
         return before, (torch.zeros, torch.Tensor.new_zeros) == plain, torch.jit.script(_zeros)().tolist()
 
-    assert with_gpus(work) == (False, True, [0.0, 0.0])
+    assert with_fake_gpus(work) == (False, True, [0.0, 0.0])
 
 
 def _zeros() -> torch.Tensor:
     return torch.zeros(2)
 
 
-def test_what_only_watches_a_device_is_silent():
+def test_profiling_calls_are_noops():
     def work(rank):
         with torch.cuda.nvtx.range("step"):
             torch.cuda.nvtx.mark("here")
@@ -170,4 +170,6 @@ def test_what_only_watches_a_device_is_silent():
         torch.cuda.ipc_collect()
         return str(rank.report)
 
-    assert with_gpus(work).startswith("No GPU here: computing on the CPU, with the timing of NVIDIA A100-SXM4-80GB")
+    assert with_fake_gpus(work).startswith(
+        "No GPU here: computing on the CPU, with the timing of NVIDIA A100-SXM4-80GB"
+    )

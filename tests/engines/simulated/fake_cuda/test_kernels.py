@@ -1,4 +1,4 @@
-"""Operations on a GPU that is not there give the CPU's numbers, bit for bit, forward and backward."""
+"""Tests that fake CUDA operators match the CPU bitwise, in forward and backward."""
 
 import copy
 
@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from tests.engines.simulated.fake_cuda.child import with_gpus
+from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 
 pytestmark = pytest.mark.multi
 
@@ -43,7 +43,7 @@ def _forward_and_backward(operation, device):
     return y.detach().cpu(), x.grad.cpu()
 
 
-def test_operations_give_the_cpus_numbers():
+def test_operators_match_cpu():
     def work(rank):
         different = []
         for name, operation in OPERATIONS.items():
@@ -52,7 +52,7 @@ def test_operations_give_the_cpus_numbers():
                 different.append(name)
         return different
 
-    assert with_gpus(work) == []
+    assert with_fake_gpus(work) == []
 
 
 class _Model(nn.Module):
@@ -83,7 +83,7 @@ OPTIMIZERS = [
 ]
 
 
-def test_training_gives_the_cpus_weights():
+def test_trained_weights_match_cpu():
     def work(rank):
         batches, worst = torch.randint(0, 11, (3, 4, 5)), []
         for make in OPTIMIZERS:
@@ -95,7 +95,7 @@ def test_training_gives_the_cpus_weights():
             worst.append(max((one - other.cpu()).abs().max().item() for one, other in pairs))
         return worst
 
-    assert max(with_gpus(work)) < 1e-6
+    assert max(with_fake_gpus(work)) < 1e-6
 
 
 def test_recurrent_layers():
@@ -111,10 +111,10 @@ def test_recurrent_layers():
         return worst
 
     # A device adds the biases of a step in another order than the CPU.
-    assert with_gpus(work) < 1e-5
+    assert with_fake_gpus(work) < 1e-5
 
 
-def test_results_that_are_written_into_a_tensor_resize_it():
+def test_out_argument_is_resized():
     def work(rank):
         x, out = torch.ones(2, 3, device=0), torch.empty(0, device=0)
         assert torch.add(x, x, out=out) is out
@@ -124,7 +124,7 @@ def test_results_that_are_written_into_a_tensor_resize_it():
         head.resize_(2, 2).t_()
         return out.tolist(), out.data_ptr() == place, head.tolist()
 
-    assert with_gpus(work) == ([[3.0] * 3] * 2, True, [[0, 2], [1, 3]])
+    assert with_fake_gpus(work) == ([[3.0] * 3] * 2, True, [[0, 2], [1, 3]])
 
 
 def test_sparse_gradients():
@@ -143,16 +143,16 @@ def test_sparse_gradients():
         grad = there.weight.grad
         return torch.equal(here.weight, there.weight.cpu()), grad.is_sparse, str(grad.coalesce().values().device)
 
-    assert with_gpus(work) == (True, True, "cuda:0")
+    assert with_fake_gpus(work) == (True, True, "cuda:0")
 
 
-def test_operations_are_told_once_with_those_of_backward():
+def test_forward_and_backward_ops_are_reported_once():
     def work(rank):
         x = torch.ones(2, 2, device=0, requires_grad=True)
         rank.seen.clear()
         (x @ x).sum().backward()
         return rank.seen
 
-    seen = with_gpus(work)
+    seen = with_fake_gpus(work)
     assert seen.count("mm") == 3
     assert seen.count("sum") == 1

@@ -1,4 +1,4 @@
-"""Accelerate: a loop of one's own with accumulation, clipping, a schedule, gathered metrics and a saved state."""
+"""A custom Accelerate loop with accumulation, clipping, a scheduler, metrics and a checkpoint."""
 
 import tempfile
 
@@ -24,7 +24,7 @@ me = accelerator.process_index
 def epoch(number):
     model.train()
     for step, (inputs, labels) in enumerate(data):
-        with accelerator.accumulate(model):
+        with accelerator.num_microbatches(model):
             loss = nn.functional.cross_entropy(model(inputs), labels)
             accelerator.backward(loss)
             if accelerator.sync_gradients:

@@ -1,4 +1,4 @@
-"""Fabric: a loop of one's own with DDP, accumulation and clipping."""
+"""A custom Lightning Fabric loop with DDP, gradient accumulation and clipping."""
 
 import os
 

@@ -27,7 +27,7 @@ class Data(lightning.LightningDataModule):
 class Classifier(lightning.LightningModule):
     def __init__(self):
         super().__init__()
-        # A bias before batch norm has no gradient but rounding, of which AdamW makes whole steps.
+        # The gradient of a bias before batch norm is rounding noise, which AdamW amplifies to full steps.
         self.net = nn.Sequential(nn.Linear(8, 16, bias=False), nn.BatchNorm1d(16), nn.GELU(), nn.Linear(16, 2))
 
     def training_step(self, batch, position):

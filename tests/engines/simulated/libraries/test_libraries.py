@@ -1,8 +1,7 @@
-"""Libraries that people train with, simulated: what a script says is what it says under torchrun, on a CPU.
+"""Tests that training libraries print the same values simulated as under torchrun on the CPU.
 
-They take a GPU where they find one, and simulated they do.
-
-They come with the extra `libraries`; where one lacks, its test is skipped.
+The libraries use a GPU if one is available, so they run on the fake CUDA device when simulated. They come with the
+`libraries` extra; tests of missing ones are skipped.
 """
 
 import importlib.util
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.both import assert_same_values
+from tests.torchrun_parity import assert_same_values
 
 pytestmark = [pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1200)]
 HERE = Path(__file__).parent
@@ -25,7 +24,7 @@ SCRIPTS = {
 
 @pytest.mark.parametrize("ranks", [2, 4, 8])
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_a_library_says_the_same_simulated_as_under_torchrun(script, ranks, tmp_path, monkeypatch):
+def test_simulated_library_output_matches_torchrun(script, ranks, tmp_path, monkeypatch):
     if importlib.util.find_spec(SCRIPTS[script]) is None:
         pytest.skip(f"{SCRIPTS[script]} is not installed; the extra 'libraries' has it")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")

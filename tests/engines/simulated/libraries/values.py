@@ -1,9 +1,9 @@
-"""How the scripts here say what they came to."""
+"""Prints the values that the library test scripts are compared by."""
 
 import sys
 
 
 def tell(*words: object) -> None:
-    """Print a line at one go, so that those of other processes do not come into it."""
+    """Print a line in a single write, so that it does not interleave with other processes."""
     sys.stdout.write(" ".join(["value", *map(str, words)]) + "\n")
     sys.stdout.flush()

@@ -1,11 +1,11 @@
-"""`torch.compile` in simulated ranks: the losses of torchrun, no time for compiling, a price for what was compiled."""
+"""Tests the losses and the virtual time of `torch.compile` in simulated ranks."""
 
 import pytest
 
-from geartrain.perf.compute.compute import Constant
-from tests.both import assert_same_values
+from geartrain.perf.compute.compute import ConstantCompute
 from tests.engines.simulated.conftest import ROOT
-from tests.engines.simulated.script.test_run import printed
+from tests.engines.simulated.script.test_run import stdout_lines
+from tests.torchrun_parity import assert_same_values
 
 pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]
 MODELS = ROOT / "tests/engines/simulated/compiled_models.py"
@@ -14,11 +14,11 @@ MODELS = ROOT / "tests/engines/simulated/compiled_models.py"
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
-def test_compiled_models_give_the_losses_that_they_give_under_torchrun(backend, tmp_path):
+def test_compiled_model_losses_match_torchrun(backend, tmp_path):
     assert len(assert_same_values(MODELS, 2, backend, folder=tmp_path)) == 2 * 5 * 3
 
 
-TIMED = """
+TIMING_SCRIPT = """
 import time, torch
 f = lambda x: torch.relu(x * 2 + 1)
 x = torch.ones(100, 100)
@@ -30,15 +30,15 @@ for g in (f, torch.compile(f, backend="aot_eager"), torch.compile(f)):
 """
 
 
-def test_compiling_takes_no_time_and_a_fused_kernel_that_of_one(simulate, capsys):
-    """At a microsecond for each kernel: three operations, the same three of compiled code, one that is made of them."""
-    # Where GPUs are stood in for, nothing is compiled.
-    record = simulate(TIMED, ranks=1, compute=Constant(1e-6), fake_cuda=False)
-    assert printed(capsys) == ["3", "3", "3", "3", "1", "1"]
+def test_compilation_is_free_and_fused_kernel_counts_once(simulate, capsys):
+    """At 1 us per kernel, eager and aot_eager run three kernels and Inductor runs one."""
+    # Nothing is compiled on the fake CUDA device.
+    record = simulate(TIMING_SCRIPT, ranks=1, compute=ConstantCompute(1e-6), fake_cuda=False)
+    assert stdout_lines(capsys) == ["3", "3", "3", "3", "1", "1"]
     assert record.logs[0].end == pytest.approx(15e-6)
 
 
-SPLIT = """
+TENSOR_PARALLEL_SCRIPT = """
 import time, torch, torch.distributed as dist
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 dist.init_process_group("gloo")
@@ -60,13 +60,13 @@ for again in range(2):
 """
 
 
-def test_compiled_code_exchanges_through_simulated_groups(simulate, capsys):
-    record = simulate(SPLIT, compute=Constant(1e-9))
-    assert sorted(printed(capsys)) == ["[0] True"] * 2 + ["[1] True"] * 2
+def test_compiled_code_uses_simulated_collectives(simulate, capsys):
+    record = simulate(TENSOR_PARALLEL_SCRIPT, compute=ConstantCompute(1e-9))
+    assert sorted(stdout_lines(capsys)) == ["[0] True"] * 2 + ["[1] True"] * 2
     assert [op.kind for op in record.logs[0].ops].count("all_reduce") >= 2
 
 
-BRANCHES = """
+COND_SCRIPT = """
 import time, torch
 x = torch.ones(10)
 began = time.perf_counter()
@@ -75,7 +75,7 @@ print(round(1e6 * (time.perf_counter() - began)))
 """
 
 
-def test_what_an_operator_computes_in_functions_is_charged(simulate, capsys):
+def test_ops_inside_higher_order_operator_are_timed(simulate, capsys):
     """A sum, a comparison, and three operations of the branch that is taken."""
-    simulate(BRANCHES, ranks=1, compute=Constant(1e-6))
-    assert printed(capsys) == ["5"]
+    simulate(COND_SCRIPT, ranks=1, compute=ConstantCompute(1e-6))
+    assert stdout_lines(capsys) == ["5"]

@@ -1,15 +1,15 @@
-"""Whole scripts for GPUs, where there is none."""
+"""End-to-end tests of CUDA scripts on the fake CUDA device."""
 
 import pytest
 
 from geartrain.common.errors import RunError
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute import Constant
-from geartrain.perf.trace.split import split
+from geartrain.perf.compute.compute import ConstantCompute
+from geartrain.perf.trace.breakdown import break_down_run
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(120)]
 CLUSTER = load_cluster("dgx-a100")
-BEGIN = """
+PREAMBLE = """
 import os, torch, torch.distributed as dist
 from torch import nn
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -17,7 +17,7 @@ dist.init_process_group({backend!r})
 """
 
 
-def test_what_a_script_does_first_may_be_to_pin_memory(simulate, capsys):
+def test_script_can_pin_memory_before_using_gpu(simulate, capsys):
     text = """
 import torch
 from torch.utils.data import DataLoader
@@ -28,7 +28,7 @@ print([part.is_pinned() for part in DataLoader(torch.ones(2), pin_memory=True)])
     assert capsys.readouterr().out.splitlines() == ["False True True", "[True, True]"]
 
 
-def test_a_sharded_model_draws_its_weights_on_the_gpu(simulate, capsys):
+def test_sharded_model_initializes_weights_on_gpu(simulate, capsys):
     text = """
 from torch.distributed.fsdp import fully_shard
 with torch.device("meta"):
@@ -39,16 +39,16 @@ model.reset_parameters()
 torch.manual_seed(0)
 print(torch.equal(model.weight.to_local().cpu(), torch.randn(4, 4)))
 """
-    simulate(BEGIN.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
+    simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
     assert capsys.readouterr().out.splitlines() == ["[0] True", "[1] True"]
 
 
-def test_nccl_takes_tensors_of_gpus_only(simulate):
+def test_nccl_rejects_cpu_tensors(simulate):
     with pytest.raises(RunError, match="No backend type associated with device type cpu"):
-        simulate(BEGIN.format(backend="nccl") + "dist.all_reduce(torch.ones(1))", cluster=CLUSTER, fake_cuda=True)
+        simulate(PREAMBLE.format(backend="nccl") + "dist.all_reduce(torch.ones(1))", cluster=CLUSTER, fake_cuda=True)
 
 
-def test_nccl_has_its_options_and_hooks(simulate, capsys):
+def test_nccl_options_and_comm_hooks_work(simulate, capsys):
     text = """
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
@@ -59,11 +59,11 @@ model.register_comm_hook(None, bf16_compress_hook)
 model(torch.ones(1, 2).cuda()).sum().backward()
 print(dist.is_nccl_available(), model.module.weight.grad.tolist())
 """
-    simulate(BEGIN.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
+    simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
     assert capsys.readouterr().out.splitlines() == [f"[{rank}] True [[1.0, 1.0], [1.0, 1.0]]" for rank in (0, 1)]
 
 
-def test_a_hook_that_draws_numbers_trains_alike_on_both_devices(simulate, capsys):
+def test_power_sgd_hook_matches_on_cpu_and_gpu(simulate, capsys):
     text = """
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 for device in ("cpu", "cuda"):
@@ -76,14 +76,14 @@ for device in ("cpu", "cuda"):
         optimizer.step()
     print(model.module.weight.sum().item(), torch.rand(()).item())
 """
-    simulate(BEGIN.format(backend="cpu:gloo,cuda:nccl") + text, cluster=CLUSTER, fake_cuda=True)
+    simulate(PREAMBLE.format(backend="cpu:gloo,cuda:nccl") + text, cluster=CLUSTER, fake_cuda=True)
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 4
-    assert len(set(lines)) == 2  # one for each rank: the two devices say the same
+    assert len(set(lines)) == 2  # one per rank: both devices print the same
 
 
-def test_shards_are_gathered_while_the_layer_before_computes(simulate):
-    """Layers compute for 2 ms each, and gathering one takes less: the first is waited for, and no other."""
+def test_fsdp_all_gather_overlaps_previous_layer(simulate):
+    """Each layer takes 2 ms, longer than its all-gather, so only the first all-gather is exposed."""
     text = """
 from torch.distributed.fsdp import fully_shard
 model = nn.Sequential(*[nn.Linear(1024, 1024, bias=False) for _ in range(8)])
@@ -94,14 +94,16 @@ with torch.no_grad():
     model(torch.randn(64, 1024, device="cuda"))
 """
     cluster = load_cluster("ethernet-10g")
-    record = simulate(BEGIN.format(backend="nccl") + text, cluster=cluster, fake_cuda=True, compute=Constant(2e-3))
-    total = split(record).ranks[0].total
+    record = simulate(
+        PREAMBLE.format(backend="nccl") + text, cluster=cluster, fake_cuda=True, compute=ConstantCompute(2e-3)
+    )
+    total = break_down_run(record).ranks[0].total
     one = total.wire / 8
     assert total.exposed_communication == pytest.approx(one)
     assert total.hidden_communication == pytest.approx(7 * one)
 
 
-def test_a_profile_of_the_gpu_and_lengths_on_the_cpu(simulate, capfd):
+def test_cuda_profiler_works_with_cpu_lengths(simulate, capfd):
     text = """
 import torch
 from torch.profiler import ProfilerActivity, profile
@@ -113,7 +115,7 @@ with profile(activities=[ProfilerActivity.CPU, ProfilerActivity.CUDA]) as found:
         print(torch.nn.CTCLoss()(scores, torch.ones(2, 3, dtype=torch.long, device=device), *lengths).item())
 print("aten::_ctc_loss" in [event.key for event in found.key_averages()])
 """
-    simulate(text, ranks=1, cluster=CLUSTER, fake_cuda=True, compute=Constant(1e-6))
+    simulate(text, ranks=1, cluster=CLUSTER, fake_cuda=True, compute=ConstantCompute(1e-6))
     printed, complaints = capfd.readouterr()
     on_cpu, on_gpu, seen = printed.splitlines()
     assert on_cpu == on_gpu
@@ -122,8 +124,8 @@ print("aten::_ctc_loss" in [event.key for event in found.key_averages()])
 
 
 @pytest.mark.slow
-def test_shards_in_the_memory_of_the_host_give_the_same_weights(simulate, capsys):
-    """On PyTorch's `CPUOffloadPolicy`, with the rules of CUDA and NCCL."""
+def test_cpu_offload_gives_same_weights(simulate, capsys):
+    """This uses PyTorch's `CPUOffloadPolicy` with CUDA and NCCL semantics."""
     text = """
 import geartrain
 from geartrain.strategies import parse
@@ -145,5 +147,5 @@ same = all(torch.equal(one, other) for one, other in zip(found[0][1], found[1][1
 if context.rank == 0:
     print(found[0][0] == found[1][0], same)
 """
-    simulate(BEGIN.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
+    simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
     assert capsys.readouterr().out.splitlines() == ["[0] cuda", "[0] cpu", "[0] True True"]

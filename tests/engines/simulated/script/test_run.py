@@ -1,4 +1,4 @@
-"""Any torchrun script, unchanged: each rank sees a process of its own, time is virtual, refusals say what to change."""
+"""Tests simulating unmodified torchrun scripts: process isolation, virtual time and errors."""
 
 import time
 from pathlib import Path
@@ -12,16 +12,16 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import Roofline
 from tests.engines.simulated.conftest import CLUSTER, ROOT
 from tests.engines.simulated.references import EXAMPLES
-from tests.printed_text import ROUNDING, assert_same_lines, without_speed
+from tests.printed_text import ROUNDING_RTOL, assert_same_lines, without_speed
 
-BEGIN = """
+PREAMBLE = """
 import os, sys, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
 """
 
 
-def printed(capsys: pytest.CaptureFixture[str]) -> list[str]:
+def stdout_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
     return capsys.readouterr().out.splitlines()
 
 
@@ -29,15 +29,15 @@ def printed(capsys: pytest.CaptureFixture[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_examples_print_what_stands_beside_them(name, capsys):
+def test_examples_match_expected_output(name, capsys):
     record = simulate_script(str(ROOT / "examples" / f"{name}.py"), [], CLUSTER, 4)
     expected = (ROOT / "examples" / f"{name}.expected.txt").read_text().splitlines()
-    assert_same_lines(without_speed(printed(capsys)), without_speed(expected), rtol=ROUNDING)
+    assert_same_lines(without_speed(stdout_lines(capsys)), without_speed(expected), rtol=ROUNDING_RTOL)
     assert record.virtual
 
 
 @pytest.mark.parametrize("name", ["receive_cycle", "shape_mismatch", "skipped_collective"])
-def test_broken_examples_end_with_what_stands_beside_them(name):
+def test_broken_examples_match_expected_error(name):
     path = ROOT / "examples" / "broken" / f"{name}.py"
     with pytest.raises(Exception) as caught:
         simulate_script(str(path), [], CLUSTER, 4)
@@ -47,7 +47,7 @@ def test_broken_examples_end_with_what_stands_beside_them(name):
 
 # --- time -------------------------------------------------------------------------------------------------------------
 
-CLOCKS = f"""{BEGIN}
+CLOCK_SCRIPT = f"""{PREAMBLE}
 from time import perf_counter, sleep
 import helper
 began, wall = perf_counter(), time.time()
@@ -59,29 +59,29 @@ print(round(helper.measured(2), 3))
 """
 
 
-def test_clocks_are_virtual_also_by_name_and_in_helper_modules(simulate, tmp_path, capsys):
+def test_clocks_are_virtual_in_from_imports_and_other_modules(simulate, tmp_path, capsys):
     (tmp_path / "helper.py").write_text(
         "from time import sleep, time as now\n\ndef measured(seconds):\n"
         "    began = now()\n    sleep(seconds)\n    return now() - began\n"
     )
     began = time.perf_counter()
-    record = simulate(CLOCKS)
+    record = simulate(CLOCK_SCRIPT)
     assert time.perf_counter() - began < 5
-    lines = printed(capsys)
+    lines = stdout_lines(capsys)
     assert lines[0] == f"[0] 5.0 5.0 5.0 {int(EPOCH) + 5}" and lines[1] == f"[1] 6.0 6.0 6.0 {int(EPOCH) + 6}"
     assert lines[2:] == ["[0] 2.0", "[1] 2.0"]
     assert record.logs[1].end == pytest.approx(8, abs=1e-3)
 
 
-def test_helper_module_is_loaded_anew_in_the_next_run(simulate, tmp_path, capsys):
+def test_local_module_is_reloaded_in_next_run(simulate, tmp_path, capsys):
     for word in ("first", "second run"):
         (tmp_path / "helper.py").write_text(f"WORD = {word!r}\n")
         simulate("import helper\nprint(helper.WORD)\n", ranks=1)
-    assert printed(capsys) == ["first", "second run"]
+    assert stdout_lines(capsys) == ["first", "second run"]
 
 
-def test_loops_that_wait_by_looking_end(simulate, capsys):
-    simulate(f"""{BEGIN}
+def test_polling_loops_terminate(simulate, capsys):
+    simulate(f"""{PREAMBLE}
 x = torch.ones(2)
 if rank == 1:
     time.sleep(100)
@@ -95,10 +95,10 @@ while time.time() < {EPOCH + 500}:
     time.sleep(1)
 print(int(x[0]), int(time.monotonic()))
 """)
-    assert sorted(printed(capsys)) == ["[0] 2 500", "[1] 2 500"]
+    assert sorted(stdout_lines(capsys)) == ["[0] 2 500", "[1] 2 500"]
 
 
-READINGS = """
+CLOCK_READS_SCRIPT = """
 import time
 def noted():
     for item in range(100):
@@ -117,24 +117,24 @@ for seconds in (1e-3, 1e-3, 100):
 """
 
 
-def test_readings_cost_nothing_however_many_unless_a_loop_waits_by_them(simulate, capsys):
-    simulate(READINGS, ranks=1)
-    assert printed(capsys) == [str(EPOCH), "0.001", "0.001", "100.0"]
+def test_clock_reads_are_free_except_in_busy_wait(simulate, capsys):
+    simulate(CLOCK_READS_SCRIPT, ranks=1)
+    assert stdout_lines(capsys) == [str(EPOCH), "0.001", "0.001", "100.0"]
 
 
 def test_real_clock_leaves_time_alone(simulate, capsys):
     before = time.perf_counter()
-    simulate(f"{BEGIN}\nprint(time.perf_counter())\ntime.sleep(0.2)\n", ranks=1, real_clock=True)
-    assert float(printed(capsys)[0]) > before
+    simulate(f"{PREAMBLE}\nprint(time.perf_counter())\ntime.sleep(0.2)\n", ranks=1, real_clock=True)
+    assert float(stdout_lines(capsys)[0]) > before
     assert time.perf_counter() - before >= 0.2
 
 
-# --- what is a rank's own ---------------------------------------------------------------------------------------------
+# --- per-rank state ---
 
 
-def test_environment_arguments_and_main_are_each_ranks_own(simulate, capsys):
+def test_environment_argv_and_main_are_per_rank(simulate, capsys):
     simulate(
-        f"""{BEGIN}
+        f"""{PREAMBLE}
 import __main__
 import pickle
 class Mine: pass
@@ -148,7 +148,7 @@ print(sys.argv[1:], __name__, __main__.rank, type(pickle.loads(pickle.dumps(Mine
         "--lr",
         "0.1",
     )
-    assert printed(capsys) == [
+    assert stdout_lines(capsys) == [
         "[0] 0 0 2 1 0 127.0.0.1 0 0 x",
         "[0] ['--lr', '0.1', '0'] __main__ 0 True True",
         "[1] 1 0 2 1 1 127.0.0.1 1 1 x",
@@ -156,7 +156,7 @@ print(sys.argv[1:], __name__, __main__.rank, type(pickle.loads(pickle.dumps(Mine
     ]
 
 
-RANDOM = """
+RNG_SCRIPT = """
 import random, numpy as np
 {begin}
 torch.manual_seed(rank)
@@ -170,10 +170,10 @@ print(got)
 """
 
 
-def test_random_states_do_not_depend_on_who_runs_in_between(simulate, capsys):
+def test_rng_states_do_not_depend_on_scheduling(simulate, capsys):
     for between in ("pass", "dist.barrier()", "time.sleep(0.1 * (step + 1) * (size - rank))"):
-        simulate(RANDOM.format(begin=BEGIN, between=between), ranks=3)
-    lines = printed(capsys)
+        simulate(RNG_SCRIPT.format(begin=PREAMBLE, between=between), ranks=3)
+    lines = stdout_lines(capsys)
     runs = [sorted(lines[at : at + 3]) for at in (0, 3, 6)]
     assert runs[0] == runs[1] == runs[2]
     assert len({line[4:] for line in runs[0]}) == 3
@@ -184,13 +184,13 @@ def test_random_states_differ_between_ranks_and_a_seed_repeats_them(simulate, ca
     text = f"import torch, random, numpy as np\nprint({drawn})\n"
     for seed in (5, 5, None, None):
         simulate(text, ranks=2, seed=seed)
-    lines = sorted(printed(capsys))
+    lines = sorted(stdout_lines(capsys))
     assert len({tuple(line[4:].split()) for line in lines}) == 6  # 2 ranks: a repeated run, and two others
     assert all(len({line[4:].split()[column] for line in lines}) == 6 for column in range(4))
 
 
-def test_output_keeps_lines_whole_and_names_their_rank(simulate, capsys):
-    simulate(f"""{BEGIN}
+def test_output_is_line_buffered_with_rank_prefix(simulate, capsys):
+    simulate(f"""{PREAMBLE}
 print("begin", end=" ")
 dist.barrier()
 print("middle")
@@ -202,9 +202,9 @@ sys.stdout.write("no end")
     assert captured.err.splitlines() == ["[0] to stderr 0", "[1] to stderr 1"]
 
 
-def test_one_rank_prints_as_it_is(simulate, capsys):
+def test_single_rank_output_has_no_prefix(simulate, capsys):
     simulate("print('alone')\n", ranks=1)
-    assert printed(capsys) == ["alone"]
+    assert stdout_lines(capsys) == ["alone"]
 
 
 def test_ranks_of_a_node_have_local_ranks(simulate, capsys):
@@ -212,20 +212,20 @@ def test_ranks_of_a_node_have_local_ranks(simulate, capsys):
 
     text = "import os\nprint(*(os.environ[n] for n in ('LOCAL_RANK', 'LOCAL_WORLD_SIZE', 'GROUP_RANK')))\n"
     simulate(text, ranks=9, cluster=load_cluster("v100x8-25g"))
-    assert printed(capsys) == [*(f"[{rank}] {rank} 8 0" for rank in range(8)), "[8] 0 1 1"]
+    assert stdout_lines(capsys) == [*(f"[{rank}] {rank} 8 0" for rank in range(8)), "[8] 0 1 1"]
 
 
-def test_ranks_of_this_machine_are_on_one(simulate, capsys):
+def test_local_cluster_ranks_share_one_node(simulate, capsys):
     from geartrain.perf.cluster.load import load_cluster
 
     text = "import os, torch\ntorch.cuda.set_device(int(os.environ['RANK']))\nprint(os.environ['LOCAL_RANK'])\n"
     simulate(text, cluster=load_cluster("local"), fake_cuda=True)
-    assert printed(capsys) == ["[0] 0", "[1] 1"]
+    assert stdout_lines(capsys) == ["[0] 0", "[1] 1"]
 
 
-def test_a_tensor_that_is_spread_over_ranks_is_refused_wherever_it_is_given(simulate, capsys):
+def test_communication_calls_reject_dtensor(simulate, capsys):
     simulate(
-        f"""{BEGIN}
+        f"""{PREAMBLE}
 from torch.distributed.tensor import Shard, distribute_tensor
 spread = distribute_tensor(torch.ones(4), dist.init_device_mesh("cpu", (size,)), [Shard(0)])
 for give in (dist.all_reduce, lambda x: dist.isend(x, 1 - rank), lambda x: dist.irecv(x, 1 - rank)):
@@ -235,31 +235,31 @@ for give in (dist.all_reduce, lambda x: dist.isend(x, 1 - rank), lambda x: dist.
         print("sharding strategy" in str(error))
 """
     )
-    assert printed(capsys) == [f"[{rank}] True" for rank in (0, 0, 0, 1, 1, 1)]
+    assert stdout_lines(capsys) == [f"[{rank}] True" for rank in (0, 0, 0, 1, 1, 1)]
 
 
-# --- ends -------------------------------------------------------------------------------------------------------------
+# --- exit and reinitialization ---
 
 
 @pytest.mark.parametrize("leave", ["sys.exit()", "sys.exit(0)", "raise SystemExit", "os._exit(0)"])
-def test_leaving_with_success_is_no_error(leave, simulate):
-    simulate(f"{BEGIN}dist.barrier()\n{leave}\n")
+def test_zero_exit_status_succeeds(leave, simulate):
+    simulate(f"{PREAMBLE}dist.barrier()\n{leave}\n")
 
 
 @pytest.mark.parametrize(
     ("leave", "status"), [("sys.exit(2)", "2"), ("sys.exit('no data')", "1: no data"), ("os._exit(4)", "4")]
 )
-def test_leaving_with_a_status_fails_the_rank(leave, status, simulate):
+def test_nonzero_exit_status_fails_rank(leave, status, simulate):
     with pytest.raises(RankFailed, match=f"rank 0 left early, with exit status {status}"):
-        simulate(f"{BEGIN}{leave}\n")
+        simulate(f"{PREAMBLE}{leave}\n")
 
 
-def test_destroyed_and_made_anew(simulate, capsys):
-    simulate(f"{BEGIN}\ndist.destroy_process_group()\ndist.init_process_group('nccl')\nprint(dist.get_backend())\n")
-    assert printed(capsys) == ["[0] nccl", "[1] nccl"]
+def test_process_group_can_be_reinitialized(simulate, capsys):
+    simulate(f"{PREAMBLE}\ndist.destroy_process_group()\ndist.init_process_group('nccl')\nprint(dist.get_backend())\n")
+    assert stdout_lines(capsys) == ["[0] nccl", "[1] nccl"]
 
 
-def test_other_ways_to_meet_are_answered_too(simulate, capsys):
+def test_tcp_init_method_works(simulate, capsys):
     simulate("""
 import os, torch, torch.distributed as dist
 dist.init_process_group("gloo", init_method="tcp://10.1.1.20:23456", rank=int(os.environ["RANK"]), world_size=2)
@@ -267,11 +267,11 @@ x = torch.ones(1)
 dist.all_reduce(x)
 print(int(x))
 """)
-    assert printed(capsys) == ["[0] 2", "[1] 2"]
+    assert stdout_lines(capsys) == ["[0] 2", "[1] 2"]
 
 
-def test_store_of_the_user(simulate, capsys):
-    simulate(f"""{BEGIN}
+def test_script_can_use_default_store(simulate, capsys):
+    simulate(f"""{PREAMBLE}
 store = dist.distributed_c10d._get_default_store()
 store = dist.PrefixStore("mine", store)
 if rank == 0:
@@ -279,10 +279,10 @@ if rank == 0:
     store.set("key", "value")
 print(store.get("key").decode(), store.add("count", 2), int(time.monotonic()))
 """)
-    assert sorted(printed(capsys)) == ["[0] value 2 3", "[1] value 4 3"]
+    assert sorted(stdout_lines(capsys)) == ["[0] value 2 3", "[1] value 4 3"]
 
 
-# --- what cannot be had -----------------------------------------------------------------------------------------------
+# --- unsupported features and process behavior ---
 
 
 @pytest.mark.parametrize(
@@ -291,8 +291,8 @@ print(store.get("key").decode(), store.add("count", 2), int(time.monotonic()))
         ("torch.multiprocessing.spawn(print, nprocs=2)", ["calls torch.multiprocessing.spawn", "--ranks N"]),
     ],
 )
-def test_refusals_name_line_and_change(line, words, simulate, tmp_path):
-    text = f"{BEGIN}import torch.multiprocessing\n{line}\n"
+def test_unsupported_call_reports_line_and_fix(line, words, simulate, tmp_path):
+    text = f"{PREAMBLE}import torch.multiprocessing\n{line}\n"
     with pytest.raises(ScriptError) as caught:
         simulate(text, fake_cuda=False)
     message = str(caught.value)
@@ -301,8 +301,8 @@ def test_refusals_name_line_and_change(line, words, simulate, tmp_path):
         assert word in message, message
 
 
-def test_processes_signals_and_threads_are_those_of_any_process(simulate, capsys):
-    simulate(f"""{BEGIN}
+def test_subprocesses_signals_and_threads_work(simulate, capsys):
+    simulate(f"""{PREAMBLE}
 import multiprocessing, signal, subprocess, threading
 from torch.utils.data import DataLoader, TensorDataset
 loader = DataLoader(TensorDataset(torch.arange(6.0)), batch_size=3, num_workers=1)
@@ -319,7 +319,7 @@ thread.start()
 thread.join()
 print(loaded, process.exitcode, said, seen)
 """)
-    assert sorted(printed(capsys)) == [
+    assert sorted(stdout_lines(capsys)) == [
         line
         for rank in (0, 1)
         for line in (
@@ -329,7 +329,7 @@ print(loaded, process.exitcode, said, seen)
     ]
 
 
-def test_waits_with_a_timeout_end_whatever_they_wait_for(simulate, capsys):
+def test_stdlib_waits_with_timeout_terminate(simulate, capsys):
     simulate(
         """
 import asyncio, concurrent.futures, multiprocessing, subprocess, threading, time
@@ -356,10 +356,10 @@ except subprocess.TimeoutExpired:
 """,
         ranks=1,
     )
-    assert printed(capsys) == ["70", "False False", "0 True", "late"]
+    assert stdout_lines(capsys) == ["70", "False False", "0 True", "late"]
 
 
-def test_a_rank_tidies_up_when_it_ends(simulate, tmp_path):
+def test_rank_runs_exit_handlers(simulate, tmp_path):
     simulate(
         f"""
 import logging.handlers, tempfile
@@ -374,7 +374,7 @@ logging.error("kept until the end")
     assert (tmp_path / "log").read_text() == "kept until the end\n"
 
 
-def test_what_a_device_does_not_tell_is_no_warning_of_the_script(simulate, capsys):
+def test_missing_device_spec_is_a_note_not_a_warning(simulate, capsys):
     text = "import torch\ntorch.ones(2, 2, dtype=torch.bfloat16) @ torch.ones(2, 2, dtype=torch.bfloat16)\n"
     record = simulate(text, compute=Roofline(), cluster=load_cluster("local"))
     assert record.notes == ["device 'cpu' gives no compute rate for bf16; its rate for fp32 is used"]
@@ -382,7 +382,7 @@ def test_what_a_device_does_not_tell_is_no_warning_of_the_script(simulate, capsy
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_functions_of_other_ranks_can_be_called(simulate, capsys):
+def test_rpc_between_ranks_works(simulate, capsys):
     simulate("""
 import os, torch, torch.distributed.rpc as rpc
 rank = int(os.environ["RANK"])
@@ -390,10 +390,10 @@ rpc.init_rpc(f"worker{rank}", rank=rank, world_size=2)
 print(rpc.rpc_sync(f"worker{1 - rank}", torch.add, args=(torch.ones(2), rank)).tolist())
 rpc.shutdown()
 """)
-    assert sorted(printed(capsys)) == ["[0] [1.0, 1.0]", "[1] [2.0, 2.0]"]
+    assert sorted(stdout_lines(capsys)) == ["[0] [1.0, 1.0]", "[1] [2.0, 2.0]"]
 
 
-def test_groups_say_which_backend_was_asked_for(simulate, capsys):
+def test_groups_report_requested_backend(simulate, capsys):
     simulate(
         """
 import torch.distributed as dist
@@ -406,10 +406,10 @@ for backend in (None, "gloo", "cpu:gloo,cuda:nccl"):
         fake_cuda=False,
     )
     expected = ["undefined cpu:gloo", "gloo cpu:gloo,cuda:gloo", "cpu:gloo,cuda:nccl cpu:gloo,cuda:nccl"]
-    assert printed(capsys) == expected
+    assert stdout_lines(capsys) == expected
 
 
-def test_scripts_that_are_none(tmp_path):
+def test_invalid_or_missing_script_raises(tmp_path):
     (tmp_path / "bad.py").write_text("x = 1\nif x\n")
     with pytest.raises(ScriptError, match=r"bad\.py:2: .*not valid Python"):
         simulate_script(str(tmp_path / "bad.py"), [], CLUSTER, 2)
@@ -420,8 +420,8 @@ def test_scripts_that_are_none(tmp_path):
         simulate_script(str(tmp_path / "none.py"), [], CLUSTER, 2)
 
 
-def test_threads_of_the_user_communicate_while_the_program_waits_or_computes(simulate, capsys):
-    simulate(f"""{BEGIN}
+def test_user_threads_can_communicate_concurrently(simulate, capsys):
+    simulate(f"""{PREAMBLE}
 import threading
 from concurrent.futures import ThreadPoolExecutor
 side = dist.new_group([0, 1])
@@ -436,19 +436,19 @@ with ThreadPoolExecutor(1) as pool:
     second = pool.submit(other, 10 * rank)
     print(int(x), first.result(), second.result())
 """)
-    assert sorted(printed(capsys)) == ["[0] 2 1 10", "[1] 2 1 10"]
+    assert sorted(stdout_lines(capsys)) == ["[0] 2 1 10", "[1] 2 1 10"]
 
 
 @pytest.mark.parametrize("number", ["SIGKILL", "SIGSEGV"])
-def test_a_killed_rank_is_told_with_the_signal(number, simulate):
-    text = f"{BEGIN}import signal\nif rank == 1:\n    os.kill(os.getpid(), signal.{number})\ndist.barrier()\n"
+def test_killed_rank_reports_signal(number, simulate):
+    text = f"{PREAMBLE}import signal\nif rank == 1:\n    os.kill(os.getpid(), signal.{number})\ndist.barrier()\n"
     with pytest.raises(RankFailed, match=f"the process of rank 1 was ended by {number}"):
         simulate(text)
 
 
-def test_what_a_rank_sets_for_its_process_is_its_own(simulate, tmp_path, capsys):
+def test_process_global_state_is_per_rank(simulate, tmp_path, capsys):
     (tmp_path / "settings.py").write_text("import os\nRANK = int(os.environ['RANK'])\nstate = None\n")
-    simulate(f"""{BEGIN}
+    simulate(f"""{PREAMBLE}
 import logging, settings
 from torch.nn.attention import SDPBackend, sdpa_kernel
 folder = {str(tmp_path)!r} + "/" + str(rank)
@@ -463,11 +463,11 @@ with sdpa_kernel(SDPBackend.MATH):
 found = os.path.basename(os.getcwd()), logging.getLogger().level, torch.get_default_dtype(), torch.nn.Linear.mark
 print(*found, settings.RANK, settings.state, torch.backends.cuda.flash_sdp_enabled())
 """)
-    assert printed(capsys) == ["[0] 0 10 torch.float32 0 0 0 True", "[1] 1 11 torch.float64 1 1 1 True"]
+    assert stdout_lines(capsys) == ["[0] 0 10 torch.float32 0 0 0 True", "[1] 1 11 torch.float64 1 1 1 True"]
 
 
 def test_a_poll_that_can_never_end_is_a_deadlock(simulate):
-    text = f"""{BEGIN}
+    text = f"""{PREAMBLE}
 if rank == 0:
     work = dist.irecv(torch.ones(1), src=1)
     while not work.is_completed():
@@ -477,8 +477,8 @@ if rank == 0:
         simulate(text)
 
 
-def test_two_runs_are_the_same(simulate):
-    text = f"""{BEGIN}
+def test_script_runs_are_deterministic(simulate):
+    text = f"""{PREAMBLE}
 from torch.nn.parallel import DistributedDataParallel
 model = DistributedDataParallel(torch.nn.Linear(8, 8), bucket_cap_mb=0.0001)
 for _ in range(3):
@@ -489,7 +489,7 @@ for _ in range(3):
     assert logs[0] == logs[1]
 
 
-def test_conftest_knows_the_examples():
+def test_listed_examples_exist():
     assert {path.stem for path in Path(ROOT / "examples").glob("*.py")} >= set(EXAMPLES)
 
 
@@ -499,12 +499,12 @@ def test_a_module_runs_by_its_name(tmp_path, monkeypatch, capsys):
     (tmp_path / "package/train.py").write_text("import sys\nfrom . import WORD\nprint(__name__, WORD, sys.argv[1:])\n")
     monkeypatch.chdir(tmp_path)
     simulate_script("package.train", ["--lr", "1"], CLUSTER, 1, module=True)
-    assert printed(capsys) == ["__main__ imported ['--lr', '1']"]
+    assert stdout_lines(capsys) == ["__main__ imported ['--lr', '1']"]
     with pytest.raises(ScriptError, match=r"no module 'package' to run"):
         simulate_script("package", [], CLUSTER, 1, module=True)
 
 
-def test_an_encoder_costs_as_much_when_it_evaluates(simulate, capsys):
+def test_encoder_takes_same_time_in_eval_and_train_mode(simulate, capsys):
     """PyTorch would run its layers as one operation each, on nested tensors."""
     text = """
 import time, torch

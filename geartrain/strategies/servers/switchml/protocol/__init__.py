@@ -1,1 +1,1 @@
-"""Aggregation by a switch, as state machines without input, output or clock: switch, worker, numbers, timer."""
+"""The SwitchML protocol as state machines without I/O or a clock, and the transport that runs them."""

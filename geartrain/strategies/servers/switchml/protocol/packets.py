@@ -1,8 +1,8 @@
-"""How a packet of the aggregation protocol lies in memory: a header of four words, then k integers of 32 bits.
+"""Memory layout of a SwitchML packet: a header of four words, then k 32-bit integers.
 
-    word 0, 1   sequence   number of the packet since the run began, 64 bits; it says slot and version
-    word 2      worker     who sent it; in a result, whom it answers
-    word 3      exponent   of a chunk, see `geartrain.strategies.servers.switchml.protocol.numbers`
+    word 0, 1   sequence   64-bit packet number since the start of the run; determines slot and version
+    word 2      worker     the sender, or in a result the worker being answered
+    word 3      exponent   of a chunk, see `geartrain.strategies.servers.switchml.protocol.quantization`
 
     slot = sequence mod s,   version = (sequence div s) mod 2
 
@@ -20,46 +20,46 @@ from numpy.typing import NDArray
 
 from geartrain.training.core.datagrams import Packets
 
-Rows = NDArray[np.int32]
-"""[number of packets, HEADER or HEADER + k]."""
+PacketRows = NDArray[np.int32]
+"""Packets as an array of shape `(num_packets, HEADER_WORDS)` or `(num_packets, HEADER_WORDS + k)`."""
 Indices = NDArray[np.int64]
 
-HEADER = 4
-HEADER_SIZE = 4 * HEADER
+HEADER_WORDS = 4
+HEADER_SIZE = 4 * HEADER_WORDS
 WORKER, EXPONENT = 2, 3
 
 
-def sequences(rows: Rows) -> Indices:
-    """The numbers of the packets, as a view that can be written to."""
+def sequence_numbers(rows: PacketRows) -> Indices:
+    """Return a writable view of the packets' sequence numbers."""
     column: Indices = rows[:, :2].view(np.int64)[:, 0]
     return column
 
 
 def sequence_slots(sequence: Indices, slots: int) -> tuple[Indices, Indices]:
-    """Slot and version of each packet."""
-    turn, slot = np.divmod(sequence, slots)
-    return slot, turn & 1
+    """Return the slot and the pool version of each packet."""
+    phase, slot = np.divmod(sequence, slots)
+    return slot, phase & 1
 
 
-def to_rows(packets: Packets) -> Rows:
-    """Received bytes as packets."""
+def to_rows(packets: Packets) -> PacketRows:
+    """View received bytes as int32 packet rows."""
     return packets.view(np.int32)
 
 
-def to_bytes(rows: Rows) -> Packets:
-    """Packets as bytes to send."""
+def to_bytes(rows: PacketRows) -> Packets:
+    """View packet rows as bytes for sending."""
     return np.ascontiguousarray(rows).view(np.uint8)
 
 
-def picked(array: NDArray[Any], index: Indices) -> NDArray[Any]:
-    """`array[index]` of ascending indices: a view where they follow each other, else a copy."""
+def select_rows(array: NDArray[Any], index: Indices) -> NDArray[Any]:
+    """Return `array[index]` for ascending indices, as a view if they are consecutive."""
     if len(index) and index[-1] - index[0] + 1 == len(index):
         return array[index[0] : index[-1] + 1]
     return array[index]
 
 
-def distinct(sequence: Indices) -> Indices | None:
-    """Where each number comes first, in ascending order; None where they ascend already, which is the usual case."""
+def first_occurrences(sequence: Indices) -> Indices | None:
+    """Return the first index of each distinct number, by value; None if already strictly ascending."""
     if len(sequence) < 2 or bool((sequence[1:] > sequence[:-1]).all()):
         return None
     return np.unique(sequence, return_index=True)[1]

@@ -1,4 +1,4 @@
-"""The switch's part: adds what workers send, slot by slot, and survives the loss of any packet.
+"""Switch side of SwitchML: sums the workers' packets slot by slot, and tolerates any packet loss.
 
 State: pool[2][s][k], count[2][s] = 0, seen[2][s][n] = 0, newest[s][n].
 
@@ -13,12 +13,12 @@ State: pool[2][s][k], count[2][s] = 0, seen[2][s][n] = 0, newest[s][n].
       else (sent again):
         count[version][slot] = 0:  send pool[version][slot] to this worker
 
-One other pool is enough: a worker sends phase t + 2 of a slot after it got the result of phase t + 1, which all workers
-contributed to, so all had the result of phase t, and nobody asks for what is overwritten.
+Two pools are enough. A worker sends phase t + 2 of a slot only after receiving the result of phase t + 1. All workers
+contributed to that result, so all have the result of phase t, which can be overwritten.
 
 Paper: SwitchML, algorithm 3, recalled; the authors' code agrees. Differs from the paper:
-    - `newest`: one bit for a worker does not survive a copy that comes late by two phases. It would be added to a phase
-      that it is not from. Wires of one rack do not deliver so late; sockets of a host may, and tests do.
+    - `newest`: with only one bit per worker, a duplicate delayed by two phases would be added to the wrong phase.
+      Links within a rack do not delay packets that long, but a host's sockets can, and the tests do.
     - exponents: as in the authors' code the largest of all workers is returned.
     - packets are handled many at once. The order within a batch is not kept, as if the network had changed it.
 """
@@ -32,36 +32,36 @@ import numpy as np
 
 from geartrain.strategies.servers.switchml.protocol.packets import (
     EXPONENT,
-    HEADER,
+    HEADER_WORDS,
     WORKER,
     Indices,
-    Rows,
-    distinct,
+    PacketRows,
+    first_occurrences,
+    sequence_numbers,
     sequence_slots,
-    sequences,
 )
 
 
 @dataclass
-class Replies:
-    """What a switch sends in answer.
+class SwitchReplies:
+    """The packets that the switch sends in response to a batch of input packets.
 
     Attributes:
-        to_all: results that were completed, for every worker.
-        to_one: (worker, results that were complete already and that it asked for again).
+        to_all: Newly completed results, for every worker.
+        to_one: Pairs of a worker and completed results that it requested again.
     """
 
-    to_all: list[Rows] = field(default_factory=list)
-    to_one: list[tuple[int, Rows]] = field(default_factory=list)
+    to_all: list[PacketRows] = field(default_factory=list)
+    to_one: list[tuple[int, PacketRows]] = field(default_factory=list)
 
 
 class SwitchState:
-    """See the module.
+    """State machine of the aggregating switch. The module docstring gives the algorithm.
 
     Args:
-        num_workers: n.
-        slots: s, of each of the two pools.
-        width: k, integers in a packet.
+        num_workers: Number n of workers.
+        slots: Number s of slots in each of the two pools.
+        width: Number k of integers per packet.
     """
 
     def __init__(self, num_workers: int, slots: int, width: int) -> None:
@@ -72,33 +72,33 @@ class SwitchState:
         self._seen = np.zeros((2, slots, num_workers), np.bool_)
         self._newest = np.full((num_workers, slots), -1, np.int64)
 
-    def on_packets(self, rows: Rows) -> Replies:
-        """Take packets of one length; what is sent in answer."""
-        replies = Replies()
+    def on_packets(self, rows: PacketRows) -> SwitchReplies:
+        """Process packets of equal length and return the replies."""
+        replies = SwitchReplies()
         for worker, part in _by_worker(rows, self._slots):
             if 0 <= worker < self._num_workers:
-                self._take(worker, part, replies)
+                self._process(worker, part, replies)
         return replies
 
-    def missing(self) -> list[int]:
-        """The workers that some slot, begun and not complete, still waits for."""
+    def missing_workers(self) -> list[int]:
+        """Return the workers that any partly aggregated slot is waiting for."""
         begun = np.nonzero(self._count)
         return np.flatnonzero(~self._seen[begun].all(axis=0)).tolist() if len(begun[0]) else []
 
-    def _take(self, worker: int, rows: Rows, replies: Replies) -> None:
-        """Packets of one worker, each of another slot."""
-        sequence = sequences(rows)
+    def _process(self, worker: int, rows: PacketRows, replies: SwitchReplies) -> None:
+        """Process one worker's packets, which must have distinct slots."""
+        sequence = sequence_numbers(rows)
         slot, version = self._place(sequence)
         in_time = self._in_time(worker, slot, sequence)
         if not in_time.all():
             rows, sequence, slot, version = rows[in_time], sequence[in_time], slot[in_time], version[in_time]
         self._newest[worker, slot] = sequence
-        again = self._seen[version, slot, worker]
-        if again.any():
-            ready = again & (self._count[version, slot] == 0)
+        duplicate = self._seen[version, slot, worker]
+        if duplicate.any():
+            ready = duplicate & (self._count[version, slot] == 0)
             if ready.any():
                 replies.to_one.append((worker, self._result(rows[ready], version[ready], slot[ready])))
-            rows, slot, version = rows[~again], slot[~again], version[~again]
+            rows, slot, version = rows[~duplicate], slot[~duplicate], version[~duplicate]
         if len(rows):
             self._mark(worker, version, slot)
             self._add(rows, version, slot, replies)
@@ -107,47 +107,49 @@ class SwitchState:
         return sequence_slots(sequence, self._slots)
 
     def _in_time(self, worker: int, slot: Indices, sequence: Indices) -> np.ndarray:
-        late: np.ndarray = sequence >= self._newest[worker, slot]
-        return late
+        is_current: np.ndarray = sequence >= self._newest[worker, slot]
+        return is_current
 
     def _mark(self, worker: int, version: Indices, slot: Indices) -> None:
         self._seen[version, slot, worker] = True
         self._seen[1 - version, slot, worker] = False
 
-    def _add(self, rows: Rows, version: Indices, slot: Indices, replies: Replies) -> None:
+    def _add(self, rows: PacketRows, version: Indices, slot: Indices, replies: SwitchReplies) -> None:
         before = self._count[version, slot]
         self._count[version, slot] = after = (before + 1) % self._num_workers
-        given = rows[:, EXPONENT]
-        self._exponent[version, slot] = np.where(before == 0, given, np.maximum(given, self._exponent[version, slot]))
-        if rows.shape[1] > HEADER:
+        exponents = rows[:, EXPONENT]
+        self._exponent[version, slot] = np.where(
+            before == 0, exponents, np.maximum(exponents, self._exponent[version, slot])
+        )
+        if rows.shape[1] > HEADER_WORDS:
             first = before == 0
             if first.all():
-                self._pool[version, slot] = rows[:, HEADER:]
+                self._pool[version, slot] = rows[:, HEADER_WORDS:]
             elif not first.any():
-                self._pool[version, slot] += rows[:, HEADER:]
+                self._pool[version, slot] += rows[:, HEADER_WORDS:]
             else:
-                self._pool[version[first], slot[first]] = rows[first, HEADER:]
-                self._pool[version[~first], slot[~first]] += rows[~first, HEADER:]
+                self._pool[version[first], slot[first]] = rows[first, HEADER_WORDS:]
+                self._pool[version[~first], slot[~first]] += rows[~first, HEADER_WORDS:]
         done = after == 0
         if done.any():
             replies.to_all.append(self._result(rows[done], version[done], slot[done]))
 
-    def _result(self, rows: Rows, version: Indices, slot: Indices) -> Rows:
+    def _result(self, rows: PacketRows, version: Indices, slot: Indices) -> PacketRows:
         result = np.empty_like(rows)
-        result[:, :HEADER] = rows[:, :HEADER]
+        result[:, :HEADER_WORDS] = rows[:, :HEADER_WORDS]
         result[:, EXPONENT] = self._exponent[version, slot]
-        if rows.shape[1] > HEADER:
-            result[:, HEADER:] = self._pool[version, slot]
+        if rows.shape[1] > HEADER_WORDS:
+            result[:, HEADER_WORDS:] = self._pool[version, slot]
         return result
 
 
-def _by_worker(rows: Rows, slots: int) -> Iterator[tuple[int, Rows]]:
-    """Packets worker by worker, in parts in which no slot comes twice."""
+def _by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int, PacketRows]]:
+    """Yield (worker, packets) in batches in which no slot occurs twice."""
     workers = rows[:, WORKER]
     for worker in np.unique(workers).tolist():
         part = rows[workers == worker]
         while len(part):
-            first = _one_of_each(part, slots)
+            first = _first_per_slot(part, slots)
             if first is None:
                 yield worker, part
                 break
@@ -157,10 +159,10 @@ def _by_worker(rows: Rows, slots: int) -> Iterator[tuple[int, Rows]]:
             part = part[rest]
 
 
-def _one_of_each(rows: Rows, slots: int) -> Indices | None:
-    """The first packet of each slot; None where no slot comes twice."""
-    sequence = sequences(rows)
-    if distinct(sequence) is None and sequence[-1] - sequence[0] < slots:
+def _first_per_slot(rows: PacketRows, slots: int) -> Indices | None:
+    """Return the index of the first packet for each slot, or None if all slots are distinct."""
+    sequence = sequence_numbers(rows)
+    if first_occurrences(sequence) is None and sequence[-1] - sequence[0] < slots:
         return None
     first = np.unique(sequence % slots, return_index=True)[1]
     return None if len(first) == len(rows) else first

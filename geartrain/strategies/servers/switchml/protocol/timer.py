@@ -1,12 +1,12 @@
-"""When a packet is taken for lost: one timer for all that a worker has under way, as long as answers really take.
+"""Adaptive retransmission timeout, shared by all packets that a worker has in flight.
 
-    r        the longest answer in a batch of results, of packets that were sent once      (Karn: others tell nothing)
-    smooth  += (r - smooth) / 8,   spread += (|r - smooth| - spread) / 4
-    timeout  = least <= smooth + 4 * spread <= most,   doubled each time that it passes, up to `most`
+    r        the longest round trip in a batch of results, ignoring retransmitted packets (Karn's rule)
+    srtt    += (r - srtt) / 8,   rttvar += (|r - srtt| - rttvar) / 4
+    timeout  = max(min_timeout, srtt + 4 * rttvar),   doubled on each expiry, up to max_timeout
 
-What was doubled stays so until a packet is answered that was sent once. An answer takes as long as the slowest worker
-does, and on a busy host as long as all the packets that wait there: a timer that does not double, or that believes
-answers to what it sent twice, floods the switch with what is not lost at all (measured: six packets for one).
+The backoff lasts until a packet is answered without retransmission. A round trip includes waiting for the slowest
+worker and, on a busy host, for all queued packets. Without backoff or Karn's rule, needless retransmissions flood the
+switch (measured: six packets for one).
 
 Source: the estimate is TCP's (RFC 6298); the doubling is in SwitchML's code, too, after 100 timeouts.
 """
@@ -15,34 +15,34 @@ from __future__ import annotations
 
 
 class RetransmissionTimer:
-    """See the module.
+    """Estimates the retransmission timeout from round-trip times, with exponential backoff.
 
     Args:
-        least: seconds; also the first timeout.
-        most: seconds.
+        min_timeout: Lower bound and initial value, in seconds.
+        max_timeout: Upper bound in seconds.
     """
 
-    def __init__(self, least: float, most: float) -> None:
-        self._least, self._most = least, max(least, most)
-        self._smooth: float | None = None
-        self._spread, self._factor = 0.0, 1.0
+    def __init__(self, min_timeout: float, max_timeout: float) -> None:
+        self._min_timeout, self._max_timeout = min_timeout, max(min_timeout, max_timeout)
+        self._srtt: float | None = None
+        self._rttvar, self._backoff = 0.0, 1.0
 
     @property
     def timeout(self) -> float:
         """Seconds after which a packet without an answer is sent again."""
-        estimate = 0.0 if self._smooth is None else self._smooth + 4 * self._spread
-        return min(max(estimate, self._least) * self._factor, self._most)
+        estimate = 0.0 if self._srtt is None else self._srtt + 4 * self._rttvar
+        return min(max(estimate, self._min_timeout) * self._backoff, self._max_timeout)
 
-    def answered(self, seconds: float) -> None:
-        """Packets that were sent once are answered; the longest of them took so long."""
-        self._factor = 1.0
-        if self._smooth is None:
-            self._smooth, self._spread = seconds, seconds / 2
+    def record_round_trip(self, seconds: float) -> None:
+        """Update the estimate with the longest round trip among packets that were sent only once."""
+        self._backoff = 1.0
+        if self._srtt is None:
+            self._srtt, self._rttvar = seconds, seconds / 2
             return
-        self._spread += (abs(seconds - self._smooth) - self._spread) / 4
-        self._smooth += (seconds - self._smooth) / 8
+        self._rttvar += (abs(seconds - self._srtt) - self._rttvar) / 4
+        self._srtt += (seconds - self._srtt) / 8
 
-    def expired(self) -> None:
-        """It passed, and packets are sent again."""
-        if self.timeout < self._most:
-            self._factor *= 2
+    def back_off(self) -> None:
+        """Double the timeout after it has expired."""
+        if self.timeout < self._max_timeout:
+            self._backoff *= 2

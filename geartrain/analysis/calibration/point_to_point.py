@@ -1,0 +1,222 @@
+"""Measure latency and bandwidth between rank pairs, one message at a time while other ranks idle.
+
+    ping    p bytes each way                T0 = latency out + latency back + transfer time of the p bytes
+    large   `size` bytes out, p back        T  = T0 + (size - p) / bandwidth out
+
+    bandwidth out = (size - p) / (min T - min T0)
+    latency       = (min T0 - p / bandwidth out - p / bandwidth back) / 2
+
+Minima are used because a busy host can only delay a message. Bandwidth is measured per direction. Latency is assumed
+symmetric, because clocks on different nodes do not agree well enough to separate the directions.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+
+from geartrain.analysis.calibration.budget import KiB, MeasurementBudget, synchronize_rank_device
+from geartrain.training.core.context import Context
+
+RankPair = tuple[int, int]
+"""A (sender, receiver) pair of ranks."""
+
+PING_BYTES = 4
+"""Bytes of a ping."""
+
+_PROBE_BYTES = 256 * KiB  # this message's time determines the size of the large ones; chosen
+_WARM_UP = 5  # pings whose times are thrown away; chosen
+_ALL_PAIRS_UP_TO = 8  # ranks; with more, pairs are sampled at first; chosen
+
+
+def all_pairs(num_ranks: int) -> tuple[RankPair, ...]:
+    """Return every ordered pair of distinct ranks."""
+    return tuple((a, b) for a in range(num_ranks) for b in range(num_ranks) if a != b)
+
+
+def initial_pairs(num_ranks: int) -> tuple[RankPair, ...]:
+    """Return the pairs to time first: all, or for many ranks the adjacent and opposite ones on a ring."""
+    if num_ranks <= _ALL_PAIRS_UP_TO:
+        return all_pairs(num_ranks)
+    pairs = [(rank, (rank + step) % num_ranks) for step in (1, num_ranks // 2) for rank in range(num_ranks)]
+    return tuple(dict.fromkeys(pair for a, b in pairs for pair in ((a, b), (b, a))))
+
+
+@dataclass(frozen=True)
+class PairTimes:
+    """Round-trip times of one ordered rank pair, in seconds.
+
+    Attributes:
+        ping, ping_median: Minimum and median round trip of a ping.
+        size: Bytes of the large message.
+        large, large_median: Minimum and median time of the large message and its short reply.
+        num_pings, num_large: Numbers of timed round trips.
+    """
+
+    ping: float
+    ping_median: float
+    size: int
+    large: float
+    large_median: float
+    num_pings: int
+    num_large: int
+
+
+@dataclass(frozen=True)
+class MeasuredLink:
+    """Measured link from one rank to another. Bandwidth is per direction; latency is symmetric.
+
+    Attributes:
+        latency, bandwidth: Seconds, and payload bytes per second.
+        latency_spread, bandwidth_spread: Median time divided by the minimum, minus 1.
+    """
+
+    latency: float
+    bandwidth: float
+    latency_spread: float = 0.0
+    bandwidth_spread: float = 0.0
+
+
+def estimate_links(times: Mapping[RankPair, PairTimes]) -> dict[RankPair, MeasuredLink]:
+    """Estimate the latency and bandwidth of each ordered pair. Both directions must be in `times`."""
+    bandwidths = {
+        pair: (timing.size - PING_BYTES) / max(timing.large - timing.ping, 1e-12) for pair, timing in times.items()
+    }
+    links = {}
+    for (a, b), timing in times.items():
+        min_ping = min(timing.ping, times[b, a].ping)
+        latency = (min_ping - PING_BYTES / bandwidths[a, b] - PING_BYTES / bandwidths[b, a]) / 2
+        spreads = (timing.ping_median / min_ping - 1, timing.large_median / timing.large - 1)
+        links[a, b] = MeasuredLink(max(latency, 0.0), bandwidths[a, b], *spreads)
+    return links
+
+
+@dataclass(frozen=True)
+class PingPongBenchmark:
+    """Per-rank program that times `pairs` in sequence and returns those in which this rank sent."""
+
+    pairs: Sequence[RankPair]
+    effort: MeasurementBudget
+
+    def __call__(self, ctx: Context) -> dict[RankPair, PairTimes]:
+        times_by_pair = {}
+        for source, target in self.pairs:
+            dist.barrier(group=ctx.workers)
+            if ctx.rank == source:
+                times_by_pair[source, target] = _PingSender(ctx, target, self.effort).measure()
+            elif ctx.rank == target:
+                _reply_to_pings(ctx, source, self.effort)
+        return times_by_pair
+
+
+class _PingSender:
+    """Sends messages to one rank and times the round trips."""
+
+    def __init__(self, ctx: Context, target: int, effort: MeasurementBudget) -> None:
+        self._ctx, self._target, self._effort = ctx, target, effort
+        self._reply = _byte_buffer(ctx, PING_BYTES)
+
+    def measure(self) -> PairTimes:
+        effort = self._effort
+        if effort.exact:
+            ping, large = self._time_round_trips(1, PING_BYTES), self._time_round_trips(1, effort.max_message_bytes)
+            return PairTimes(ping[0], ping[0], effort.max_message_bytes, large[0], large[0], 1, 1)
+        warm = min(self._time_round_trips(_WARM_UP, PING_BYTES))
+        pings = self._time_round_trips(effort.repeats_for(warm, effort.pings), PING_BYTES)
+        extra = min(self._time_round_trips(3, _PROBE_BYTES)) - min(pings)
+        size = max(_PROBE_BYTES, min(effort.max_message_bytes, int(_PROBE_BYTES * effort.seconds / max(extra, 1e-9))))
+        large = self._time_round_trips(effort.messages, size)
+        self._send_header(0, 0)
+        return PairTimes(
+            *(min(pings), statistics.median(pings), size, min(large), statistics.median(large)), len(pings), len(large)
+        )
+
+    def _send_header(self, count: int, size: int) -> None:
+        if not self._effort.exact:
+            header = torch.tensor([count, size], device=self._ctx.device)
+            dist.send(header, group=self._ctx.workers, group_dst=self._target)
+
+    def _time_round_trips(self, count: int, size: int) -> list[float]:
+        ctx, message = self._ctx, _byte_buffer(self._ctx, size)
+        self._send_header(count, size)
+        # Wait until the receiver has its buffer: filling it on a slow device would count as link time.
+        dist.recv(self._reply, group=ctx.workers, group_src=self._target)
+        return [_time_call(ctx, lambda: self._exchange(message)) for _ in range(count)]
+
+    def _exchange(self, message: torch.Tensor) -> None:
+        dist.send(message, group=self._ctx.workers, group_dst=self._target)
+        dist.recv(self._reply, group=self._ctx.workers, group_src=self._target)
+
+
+def _reply_to_pings(ctx: Context, source: int, effort: MeasurementBudget) -> None:
+    """Acknowledge each message from `source` with a short reply until it signals the end."""
+    reply = _byte_buffer(ctx, PING_BYTES)
+    for count, size in (
+        ((1, PING_BYTES), (1, effort.max_message_bytes)) if effort.exact else _receive_headers(ctx, source)
+    ):
+        message = _byte_buffer(ctx, size)
+        dist.send(reply, group=ctx.workers, group_dst=source)
+        for _ in range(count):
+            dist.recv(message, group=ctx.workers, group_src=source)
+            dist.send(reply, group=ctx.workers, group_dst=source)
+
+
+def _receive_headers(ctx: Context, source: int) -> Iterable[tuple[int, int]]:
+    header = torch.zeros(2, dtype=torch.int64, device=ctx.device)
+    while True:
+        dist.recv(header, group=ctx.workers, group_src=source)
+        count, size = header.tolist()
+        if count == 0:
+            return
+        yield count, size
+
+
+@dataclass(frozen=True)
+class SharedLinkBenchmark:
+    """Per-rank program that tests whether two rank pairs share a link.
+
+    On the first pair's sender it returns the minimum seconds (alone, while the second pair also sends). On other ranks
+    it returns None.
+    """
+
+    first: RankPair
+    second: RankPair
+    size: int
+    effort: MeasurementBudget
+
+    def __call__(self, ctx: Context) -> tuple[float, float] | None:
+        alone = [self._time_once(ctx, (self.first,)) for _ in range(3)]
+        together = [self._time_once(ctx, (self.first, self.second)) for _ in range(3)]
+        return (min(alone), min(together)) if ctx.rank == self.first[0] else None
+
+    def _time_once(self, ctx: Context, pairs: Sequence[RankPair]) -> float:
+        message, reply = _byte_buffer(ctx, self.size), _byte_buffer(ctx, PING_BYTES)
+        dist.barrier(group=ctx.workers)
+        for source, target in pairs:
+            if ctx.rank == source:
+
+                def exchange(target: int = target) -> None:
+                    dist.send(message, group=ctx.workers, group_dst=target)
+                    dist.recv(reply, group=ctx.workers, group_src=target)
+
+                return _time_call(ctx, exchange)
+            if ctx.rank == target:
+                dist.recv(message, group=ctx.workers, group_src=source)
+                dist.send(reply, group=ctx.workers, group_dst=source)
+        return 0.0
+
+
+def _byte_buffer(ctx: Context, nbytes: int) -> torch.Tensor:
+    return torch.zeros(nbytes, dtype=torch.uint8, device=ctx.device)
+
+
+def _time_call(ctx: Context, fn: Callable[[], None]) -> float:
+    synchronize_rank_device(ctx)
+    begin = ctx.clock.now()
+    fn()
+    synchronize_rank_device(ctx)
+    return ctx.clock.now() - begin

@@ -1,0 +1,253 @@
+"""Fit the simplest topology that explains the measured point-to-point latencies and bandwidths.
+
+    star      one link type if all pairs match; otherwise per-node links, if they explain every pair:
+                  rate(a, b)    = min(up_a, down_b)           up_a = max_b rate(a, b), down_b = max_a rate(a, b)
+                  latency(a, b) = (latency_a + latency_b) / 2
+    matrix    a separate link for every pair
+
+Values match if they are within a relative tolerance of the median. With several ranks per node, intra-node and
+inter-node links are fitted separately, provided each set matches.
+
+Limits: pairs are measured one at a time, so neither topology captures bottlenecks shared by concurrent messages, such
+as a leaf switch's uplink or one host's memory. The measured collectives reveal those.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from geartrain.analysis.calibration.point_to_point import MeasuredLink, RankPair
+from geartrain.perf.cluster.overrides import LinkOverride
+from geartrain.perf.cluster.spec import LinkSpec, Matrix, Star
+
+RoundFn = Callable[[float], float]
+
+
+@dataclass(frozen=True)
+class Tolerance:
+    """Maximum relative deviation from the median at which links count as identical."""
+
+    rate: float
+    latency: float
+
+    def describe(self) -> str:
+        """Format the bandwidth and latency tolerances for a report."""
+        if self.rate < 0.001:
+            return f"within {self.rate:.0e} and {self.latency:.0e} of the median"
+        return f"within {self.rate:.0%} and {self.latency:.0%} of the median"
+
+
+EXACT_TOLERANCE = Tolerance(1e-6, 1e-6)
+MIN_TOLERANCE = Tolerance(0.05, 0.25)
+"""Lower bound on the tolerance for wall-clock measurements; chosen."""
+MAX_TOLERANCE = Tolerance(0.25, 1.0)
+"""Upper bound on the tolerance, reached on a busy host; chosen."""
+INFINITE_TOLERANCE = Tolerance(math.inf, math.inf)
+"""Tolerance for loopback, where differences between rank pairs are only noise."""
+
+
+def tolerance_for(links: Mapping[RankPair, MeasuredLink], exact: bool) -> Tolerance:
+    """Return the median spread of the repeats, clamped between `MIN_TOLERANCE` and `MAX_TOLERANCE`.
+
+    With `exact`, return `EXACT_TOLERANCE`.
+    """
+    if exact:
+        return EXACT_TOLERANCE
+    rate = statistics.median(link.bandwidth_spread for link in links.values())
+    latency = statistics.median(link.latency_spread for link in links.values())
+    return Tolerance(
+        min(max(MIN_TOLERANCE.rate, rate), MAX_TOLERANCE.rate),
+        min(max(MIN_TOLERANCE.latency, latency), MAX_TOLERANCE.latency),
+    )
+
+
+@dataclass(frozen=True)
+class TopologyFit:
+    """A topology fitted to point-to-point measurements.
+
+    Attributes:
+        topology, link_overrides: The fitted network, and the links that differ from its default.
+        homogeneous: Whether all nodes are identical, so that the cluster can have any number of them.
+        devices_per_node: Ranks per node.
+        residual: Largest relative (bandwidth, latency) error over rank pairs, or over the medians of node pairs.
+    """
+
+    topology: Star | Matrix
+    link_overrides: tuple[LinkOverride, ...] = ()
+    homogeneous: bool = False
+    devices_per_node: int = 1
+    residual: tuple[float, float] = (0.0, 0.0)
+
+
+@dataclass(frozen=True)
+class _StarFit:
+    link: LinkSpec
+    overrides: tuple[LinkOverride, ...]
+    residual: tuple[float, float]
+
+
+def fit_pairs(
+    links: Mapping[RankPair, MeasuredLink], num_ranks: int, tolerance: Tolerance, round_fn: RoundFn
+) -> TopologyFit | None:
+    """Fit a star or matrix with one rank per node. Return None if no star fits and pairs are missing."""
+    star = _fit_star(links, num_ranks, tolerance, round_fn)
+    if star is not None:
+        return TopologyFit(Star(link=star.link), star.overrides, not star.overrides, residual=star.residual)
+    if len(links) < num_ranks * (num_ranks - 1):
+        return None
+    ranks = range(num_ranks)
+    rate = tuple(tuple(None if a == b else round_fn(links[a, b].bandwidth) for b in ranks) for a in ranks)
+    latency = tuple(tuple(None if a == b else round_fn(links[a, b].latency) for b in ranks) for a in ranks)
+    return TopologyFit(Matrix(bandwidth=rate, latency=latency))
+
+
+def fit_multi_device_nodes(
+    links: Mapping[RankPair, MeasuredLink],
+    nodes: tuple[int, ...],
+    tolerance: Tolerance,
+    round_fn: RoundFn,
+    shares_link: Callable[[], bool],
+) -> TopologyFit | None:
+    """Fit a star with intra-node links to nodes of several ranks. Return None if it does not fit.
+
+    Args:
+        nodes: Node index of each rank.
+        shares_link: Measures whether two ranks of a node share its uplink. Called only if everything else fits.
+    """
+    machines = tuple(dict.fromkeys(nodes))
+    per_node = len(nodes) // len(machines)
+    expected_nodes = tuple(machine for machine in machines for _ in range(per_node))
+    if len(machines) < 2 or per_node < 2 or nodes != expected_nodes:
+        return None
+    intra_node = {pair: link for pair, link in links.items() if nodes[pair[0]] == nodes[pair[1]]}
+    inner = _fit_uniform_link(intra_node.values(), tolerance, round_fn)
+    inter_node: dict[RankPair, list[MeasuredLink]] = {}
+    for (a, b), link in links.items():
+        if nodes[a] != nodes[b]:
+            inter_node.setdefault((machines.index(nodes[a]), machines.index(nodes[b])), []).append(link)
+    outer = {
+        pair: _median_link(group) for pair, group in inter_node.items() if _fit_uniform_link(group, tolerance, round_fn)
+    }
+    if inner is None or len(outer) < len(inter_node):
+        return None
+    star = _fit_star(outer, len(machines), tolerance, round_fn)
+    if star is None:
+        return None
+    topology = Star(link=star.link, link_per="node" if shares_link() else "device", intra_node=inner)
+    return TopologyFit(topology, star.overrides, not star.overrides, per_node, star.residual)
+
+
+def _median_link(links: Iterable[MeasuredLink]) -> MeasuredLink:
+    measured = list(links)
+    return MeasuredLink(
+        statistics.median(link.latency for link in measured), statistics.median(link.bandwidth for link in measured)
+    )
+
+
+def _is_close(value: float, median: float, tolerance: float) -> bool:
+    return abs(value - median) <= tolerance * median
+
+
+def _fit_uniform_link(links: Iterable[MeasuredLink], tolerance: Tolerance, round_fn: RoundFn) -> LinkSpec | None:
+    """Return the median link if all links are within `tolerance` of it, else None."""
+    measured = list(links)
+    median = _median_link(measured)
+    if all(
+        _is_close(link.bandwidth, median.bandwidth, tolerance.rate)
+        and _is_close(link.latency, median.latency, tolerance.latency)
+        for link in measured
+    ):
+        return LinkSpec(bandwidth=round_fn(median.bandwidth), latency=round_fn(median.latency))
+    return None
+
+
+def _fit_star(
+    links: Mapping[RankPair, MeasuredLink], num_nodes: int, tolerance: Tolerance, round_fn: RoundFn
+) -> _StarFit | None:
+    default_link = _fit_uniform_link(links.values(), tolerance, round_fn)
+    if default_link is not None:
+        median = {"up": default_link.bandwidth, "down": default_link.bandwidth, "latency": default_link.latency}
+        return _StarFit(default_link, (), _residual(links, [median] * num_nodes))
+    latencies = _fit_latencies(links, num_nodes)
+    ups = [
+        max((link.bandwidth for (a, _), link in links.items() if a == node), default=0.0) for node in range(num_nodes)
+    ]
+    downs = [
+        max((link.bandwidth for (_, b), link in links.items() if b == node), default=0.0) for node in range(num_nodes)
+    ]
+    if min(*ups, *downs) <= 0:
+        return None
+    default_link = LinkSpec(
+        bandwidth=round_fn(statistics.median_high([*ups, *downs])), latency=round_fn(statistics.median(latencies))
+    )
+    node_links = [
+        _fit_node_link(*values, default_link, tolerance, round_fn) for values in zip(ups, downs, latencies, strict=True)
+    ]
+    residual = _residual(links, node_links)
+    if residual[0] > tolerance.rate or residual[1] > tolerance.latency:
+        return None
+    overrides = tuple(
+        override
+        for node, node_link in enumerate(node_links)
+        for override in _link_overrides(node, node_link, default_link)
+    )
+    return _StarFit(default_link, overrides, residual)
+
+
+def _fit_node_link(
+    up: float, down: float, latency: float, default_link: LinkSpec, tolerance: Tolerance, round_fn: RoundFn
+) -> dict[str, float]:
+    """Return a node's link, snapped to the default and made symmetric where within `tolerance`."""
+    if _is_close(up, down, tolerance.rate):
+        up = down = (up + down) / 2
+    return {
+        "up": default_link.bandwidth if _is_close(up, default_link.bandwidth, tolerance.rate) else round_fn(up),
+        "down": default_link.bandwidth if _is_close(down, default_link.bandwidth, tolerance.rate) else round_fn(down),
+        "latency": default_link.latency
+        if _is_close(latency, default_link.latency, tolerance.latency)
+        else round_fn(latency),
+    }
+
+
+def _fit_latencies(links: Mapping[RankPair, MeasuredLink], num_nodes: int) -> list[float]:
+    """Fit each node's link latency by least squares. With two nodes only the sum is identifiable."""
+    if num_nodes == 2:
+        return [statistics.fmean(link.latency for link in links.values())] * 2
+    coefficients, measured = np.zeros((len(links), num_nodes)), np.zeros(len(links))
+    for row, ((a, b), link) in enumerate(links.items()):
+        coefficients[row, a] = coefficients[row, b] = 0.5
+        measured[row] = link.latency
+    return [max(0.0, float(value)) for value in np.linalg.lstsq(coefficients, measured, rcond=None)[0]]
+
+
+def _residual(links: Mapping[RankPair, MeasuredLink], node_links: list[dict[str, float]]) -> tuple[float, float]:
+    """Return the largest relative bandwidth and latency errors of the fitted links."""
+    rates, latencies = [0.0], [0.0]
+    for (a, b), link in links.items():
+        rate, latency = (
+            min(node_links[a]["up"], node_links[b]["down"]),
+            (node_links[a]["latency"] + node_links[b]["latency"]) / 2,
+        )
+        rates.append(abs(rate / link.bandwidth - 1))
+        latencies.append(abs(latency - link.latency) / max(link.latency, 1e-12))
+    return max(rates), max(latencies)
+
+
+def _link_overrides(node: int, node_link: Mapping[str, float], default_link: LinkSpec) -> Iterable[LinkOverride]:
+    latency = None if node_link["latency"] == default_link.latency else node_link["latency"]
+    if node_link["up"] == node_link["down"]:
+        rate = None if node_link["up"] == default_link.bandwidth else node_link["up"]
+        if rate is not None or latency is not None:
+            yield LinkOverride(node=node, bandwidth=rate, latency=latency)
+        return
+    if latency is not None:
+        yield LinkOverride(node=node, latency=latency)
+    if node_link["up"] != default_link.bandwidth:
+        yield LinkOverride(node=node, direction="up", bandwidth=node_link["up"])
+    if node_link["down"] != default_link.bandwidth:
+        yield LinkOverride(node=node, direction="down", bandwidth=node_link["down"])

@@ -1,0 +1,131 @@
+"""Choose the per-device batch size and activation checkpointing: the planner's first step.
+
+Larger batches use a device better and amortize the gradient exchange, until memory is full. Beyond that they need
+recomputation, and each sample contributes less to convergence. The planner therefore takes the smallest batch whose
+throughput is close to the best.
+
+Source: Zou and others, 2017, arXiv 1709.06622, step 1: filter by memory, rank by throughput. Preferring the smallest
+near-optimal batch is our choice, since the effect of batch size on step count is unknown at this point.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from geartrain.analysis.planner.predictor import Predictor
+from geartrain.analysis.planner.recompute import select_recomputed_blocks
+from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING
+from geartrain.analysis.predict.memory import RankMemory, fullest_rank
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.distributed.cost_terms import local_batch_sizes
+from geartrain.strategies import parse
+from geartrain.training.core.strategy import Strategy
+
+MAX_LOCAL_BATCH = 1024
+"""Largest per-device batch size that is tried."""
+
+NEAR_BEST_FRACTION = 0.98
+"""A smaller batch is preferred if it reaches this fraction of the best throughput."""
+
+MIN_THROUGHPUT_FRACTION = 0.7
+"""Checkpointing choices below this fraction of the best throughput are not searched further."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchPlan:
+    """A batch size that fits in memory.
+
+    Attributes:
+        samples: Largest local batch size.
+        batch: Global batch size.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with`.
+        prediction: Prediction for the simplest strategy that fits; see `batch_plans`.
+    """
+
+    samples: int
+    batch: int
+    checkpointing: str
+    prediction: Prediction
+
+
+def tightest_rank_memory(prediction: Prediction) -> RankMemory:
+    """Return the memory use of the rank that is closest to its capacity."""
+    return fullest_rank(prediction.memory)
+
+
+def reference_strategy(ranks: int) -> Strategy:
+    """Return the simplest strategy that uses all workers; batch sizes are probed with it."""
+    return parse("single" if ranks == 1 else "synchronous")
+
+
+def batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...]:
+    """Return the batch sizes that fit, in increasing order, for the first strategy with which any does.
+
+    Tries synchronous training, then `fsdp`, then `fsdp` with CPU offload. All activations are stored if they fit;
+    otherwise the integer program selects blocks to recompute.
+    """
+    strategies = [reference_strategy(ranks), *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ())]
+    return next((plans for strategy in strategies if (plans := _batch_plans(predict, strategy, ranks))), ())
+
+
+def _batch_plans(predict: Predictor, strategy: Strategy, ranks: int) -> tuple[BatchPlan, ...]:
+    plans = []
+    for batch in _global_batch_sizes(predict.request.batch, ranks):
+        plan = _batch_plan(predict, strategy, ranks, batch)
+        if plan is None:
+            break
+        plans.append(plan)
+    return tuple(plans)
+
+
+def _batch_plan(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> BatchPlan | None:
+    request, baseline = predict.request, predict(strategy, ranks, batch)
+    if baseline is None:
+        return None
+    samples = max(local_batch_sizes(baseline.spec.placement(), batch))
+    if baseline.fits:
+        return BatchPlan(samples=samples, batch=batch, checkpointing=DEFAULT_CHECKPOINTING, prediction=baseline)
+    memory = tightest_rank_memory(baseline)
+    device = baseline.spec.placement().device(memory.rank)
+    selected_blocks = (
+        select_recomputed_blocks(request.workload, samples, device, request.compute_model, memory)
+        if request.allow_recompute
+        else None
+    )
+    # The integer program counts the largest block twice, so recomputing all blocks may fit where it fails.
+    for checkpointing in (selected_blocks, "blocks") if request.allow_recompute else ():
+        prediction = predict(strategy, ranks, batch, checkpointing) if checkpointing else None
+        if prediction is not None and checkpointing and prediction.fits:
+            return BatchPlan(samples=samples, batch=batch, checkpointing=checkpointing, prediction=prediction)
+    return None
+
+
+def shortlist_batches(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
+    """Return the smallest near-optimal batch with and without recomputation, unless far from the best."""
+    if not plans:
+        return []
+    best = max(plan.prediction.throughput for plan in plans)
+    shortlist = []
+    for recomputes in (False, True):
+        group = [plan for plan in plans if bool(plan.checkpointing) == recomputes]
+        group_best = max((plan.prediction.throughput for plan in group), default=0.0)
+        chosen = next((plan for plan in group if plan.prediction.throughput >= NEAR_BEST_FRACTION * group_best), None)
+        if chosen is not None and group_best >= MIN_THROUGHPUT_FRACTION * best:
+            shortlist.append(chosen)
+    return shortlist
+
+
+def candidate_batch_sizes() -> Iterator[int]:
+    """Yield 1, 2, 3, 4, 6, 8, 12, 16, ...: powers of two and their midpoints."""
+    power = 1
+    while power <= MAX_LOCAL_BATCH:
+        yield power
+        if 1 < power < MAX_LOCAL_BATCH:
+            yield power * 3 // 2
+        power *= 2
+
+
+def _global_batch_sizes(fixed_batch: int | None, ranks: int) -> list[int]:
+    """Global batches from small to large."""
+    return [ranks * samples for samples in candidate_batch_sizes()] if fixed_batch is None else [fixed_batch]

@@ -1,0 +1,120 @@
+"""Steps that each strategy needs to reach a target, relative to synchronous training.
+
+They are measured on a small task with `geartrain compare --task ... --target-loss X --out DIR`. A plan that uses the
+ratios assumes, and states, that they carry over to another model and world size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from geartrain.analysis.compare.folder import COMPARE_FILE, read_grid
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.read import read_json
+
+_REFERENCE = "synchronous"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConvergenceStats:
+    """Measured steps to a target for several strategies.
+
+    Attributes:
+        task, target: The task trained and its stopping target.
+        ranks, batch: Number of workers and global batch size.
+        date: Date on which the comparison finished.
+        factors: Step count relative to synchronous training, by strategy spec.
+        unreached: Steps run by each strategy that did not reach the target.
+    """
+
+    task: str
+    target: str
+    ranks: int
+    batch: int
+    date: str
+    factors: Mapping[str, float]
+    unreached: Mapping[str, int]
+
+    @staticmethod
+    def read(folder: Path) -> ConvergenceStats:
+        """Read step counts from a comparison folder. Raises `ConfigurationError` if none are comparable."""
+        grid, rows = read_grid(folder), _read_rows(folder)
+        options = grid["asked"]
+        if options.get("target_loss") is None and options.get("target_metric") is None:
+            raise ConfigurationError(
+                f"the runs in {str(folder)!r} had no target, so they do not show how many steps a strategy needs\n"
+                "  make them with geartrain compare --target-loss X, or --target-metric X"
+            )
+        ranks, rows = _comparable_rows(folder, rows)
+        steps = {row.strategy: row.steps for row in rows if row.time_to_target is not None}
+        return ConvergenceStats(
+            task=str(options.get("task")),
+            target=_describe_target(options),
+            ranks=ranks,
+            batch=next(iter(grid["cells"].values()))["batch"],
+            date=datetime.fromtimestamp((folder / COMPARE_FILE).stat().st_mtime, UTC).date().isoformat(),
+            factors={strategy: count / steps[_REFERENCE] for strategy, count in steps.items()},
+            unreached={row.strategy: row.steps for row in rows if row.time_to_target is None},
+        )
+
+    @property
+    def origin(self) -> str:
+        """One sentence describing how the step counts were measured."""
+        return (
+            f"steps to a {self.target} measured on {self.task} with {self.ranks} workers and a batch of {self.batch} "
+            f"({self.date}); the same ratio is assumed here"
+        )
+
+
+class _ResultRow(BaseModel):
+    """The fields read from one entry of `compare.json`."""
+
+    strategy: str
+    cluster: str
+    ranks: int
+    steps: int
+    time_to_target: float | None
+    error: str | None
+
+
+def _read_rows(folder: Path) -> list[_ResultRow]:
+    if not (folder / COMPARE_FILE).is_file():
+        raise ConfigurationError(
+            f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
+        )
+    content = read_json(folder / COMPARE_FILE, "list of results", ConfigurationError)
+    try:
+        rows = TypeAdapter(list[_ResultRow]).validate_python(content)
+    except ValidationError as error:
+        raise ConfigurationError(f"{str(folder / COMPARE_FILE)!r} is not a list of results: {error}") from error
+    return [row for row in rows if row.error is None]
+
+
+def _comparable_rows(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, list[_ResultRow]]:
+    """Return the largest world size at which synchronous training reached the target, and its rows.
+
+    All returned rows are from one cluster.
+    """
+    reached = [row for row in rows if row.strategy == _REFERENCE and row.time_to_target is not None and row.steps > 0]
+    if not reached:
+        raise ConfigurationError(
+            f"in {str(folder)!r} no run of {_REFERENCE} reached the target, and the others are compared with it\n"
+            f"  add {_REFERENCE} to --strategies, or give more --steps"
+        )
+    reference = max(reached, key=lambda row: row.ranks)
+    return reference.ranks, [row for row in rows if (row.cluster, row.ranks) == (reference.cluster, reference.ranks)]
+
+
+def _describe_target(options: Mapping[str, Any]) -> str:
+    parts = [
+        f"{name} of {options[f'target_{name}']:g}"
+        for name in ("loss", "metric")
+        if options.get(f"target_{name}") is not None
+    ]
+    return " and a ".join(parts)

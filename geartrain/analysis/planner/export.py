@@ -1,0 +1,183 @@
+"""Export a plan as equivalent, ready-to-run Python, TOML or a command line.
+
+For a task, the Python script trains on local processes. A workload has only shapes, so its script predicts a step.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, fields
+from typing import Any
+
+import tomlkit
+
+from geartrain.analysis.planner.request import Plan, append_option
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_options
+
+STEPS = 50
+"""Number of steps that the exported script trains; the same as `geartrain compare`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanInputNames:
+    """The user's names for the inputs of a plan.
+
+    Attributes:
+        kind: "workload" or "task".
+        subject: Name of the workload or task.
+        cluster: Preset name or file path.
+        batch_split: Batch split policy, if it differs from the cluster's.
+    """
+
+    kind: str
+    subject: str
+    cluster: str
+    batch_split: str | None = None
+
+    def with_checkpointing(self, checkpointing: str) -> str:
+        """Return the subject's spec string with the activation checkpointing option appended."""
+        return append_option(self.subject, f"activation_checkpoint={checkpointing}") if checkpointing else self.subject
+
+
+def as_command(plan: Plan, names: PlanInputNames) -> str:
+    """Return the command that runs the plan: it trains a task, or simulates a workload on meta tensors."""
+    best = plan.best
+    argv = ["geartrain", "compare", f"--{names.kind}", names.with_checkpointing(best.checkpointing)]
+    argv += ["--cluster", names.cluster, "--ranks", str(best.ranks), "--batch", str(best.batch)]
+    argv += ["--strategies", str(best.strategy)]
+    if names.batch_split:
+        argv += ["--batch-split", names.batch_split]
+    if str(plan.request.compute_model) != "roofline":
+        argv += ["--compute", str(plan.request.compute_model)]
+    return shlex.join(argv)
+
+
+def as_toml(plan: Plan, names: PlanInputNames) -> str:
+    """Return the plan as TOML, with the strategy as a table that `from_table` can read."""
+    best = plan.best
+    document = tomlkit.document()
+    document[names.kind] = names.with_checkpointing(best.checkpointing)
+    document["cluster"] = names.cluster
+    document["ranks"] = best.ranks
+    document["batch"] = best.batch
+    if names.batch_split:
+        document["batch_split"] = names.batch_split
+    table = tomlkit.table()
+    table["name"] = best.strategy.name
+    for name in _non_default_options(best.strategy):
+        value = getattr(best.strategy, name)
+        # Sizes with units and None are written as strings.
+        is_native = isinstance(value, bool | float) or format_options(best.strategy)[name] == repr(value)
+        table[name] = value if is_native else format_options(best.strategy)[name]
+    document["strategy"] = table
+    return tomlkit.dumps(document)
+
+
+def as_python(plan: Plan, names: PlanInputNames) -> str:
+    """Return a script that constructs the strategy and trains the task or predicts the workload."""
+    spec = plan.best.analytical.spec
+    # Resolve model- and cluster-dependent options here, so that all ranks get the same strategy.
+    strategy = spec.strategy.resolve_options(spec.workload, spec.placement(), spec.batch, spec.compute_model)
+    return (_TRAINING_TEMPLATE if names.kind == "task" else _PREDICTION_TEMPLATE).format(
+        kind=type(strategy).__name__,
+        settings=", ".join(f"{name}={getattr(strategy, name)!r}" for name in _non_default_options(strategy)),
+        subject=names.with_checkpointing(plan.best.checkpointing),
+        cluster=names.cluster,
+        ranks=spec.ranks,
+        batch=spec.batch,
+        shares=f"\n    batch_split={names.batch_split!r}," if names.batch_split else "",
+        steps=STEPS,
+        model=str(spec.compute_model),
+    )
+
+
+def as_json(plan: Plan, names: PlanInputNames) -> dict[str, Any]:
+    """Return the object that `geartrain plan --json` prints."""
+    best = plan.best
+    return {
+        "format": 1,
+        names.kind: names.with_checkpointing(best.checkpointing),
+        "cluster": names.cluster,
+        "ranks": best.ranks,
+        "services": best.num_services,
+        "batch": best.batch,
+        "batch_split": plan.request.cluster.batch_split,
+        "activation_checkpoint": best.checkpointing or None,
+        "strategy": str(best.strategy),
+        "options": format_options(best.strategy),
+        "step_time": best.step_time,
+        "steps_factor": best.steps_factor,
+        "analytical": best.analytical.as_json(),
+        "simulated": best.simulated.as_json() if best.simulated else None,
+        "command": as_command(plan, names),
+        "toml": as_toml(plan, names),
+        "python": as_python(plan, names),
+        "why": list(plan.explanations),
+        "runners_up": [
+            {
+                "strategy": str(candidate.strategy),
+                "ranks": candidate.ranks,
+                "batch": candidate.batch,
+                "activation_checkpoint": candidate.checkpointing or None,
+                "step_time": candidate.step_time,
+                "steps_factor": candidate.steps_factor,
+                "simulated": candidate.simulated is not None,
+            }
+            for candidate in plan.runners_up
+        ],
+        "faster_per_sample": [
+            {
+                "strategy": str(candidate.strategy),
+                "ranks": candidate.ranks,
+                "batch": candidate.batch,
+                "step_time": candidate.step_time,
+            }
+            for candidate in plan.faster
+        ],
+        "rejected": [{"candidate": candidate, "reason": reason} for candidate, reason in plan.rejected],
+        "notes": list(plan.notes),
+    }
+
+
+def _non_default_options(strategy: Strategy) -> list[str]:
+    """Return the names of the options that differ from their defaults."""
+    return [
+        field.name
+        for field in fields(strategy)  # type: ignore[arg-type]  # every strategy is a dataclass
+        if getattr(strategy, field.name) != field.default
+    ]
+
+
+_TRAINING_TEMPLATE = """\
+import geartrain as gt
+
+run = gt.Run(
+    task={subject!r},
+    strategy=gt.{kind}({settings}),
+    workers={ranks},
+    batch={batch},
+    engine="real",
+)
+
+if __name__ == "__main__":
+    # Workers are processes of this machine, so a step takes another time than on the cluster.
+    print(run.train(steps={steps}))
+"""
+
+_PREDICTION_TEMPLATE = """\
+import geartrain as gt
+
+run = gt.Run(
+    workload={subject!r},
+    cluster={cluster!r},
+    strategy=gt.{kind}({settings}),
+    workers={ranks},
+    batch={batch},{shares}
+    compute={model!r},
+)
+
+if __name__ == "__main__":
+    # A workload has shapes and no numbers, so nothing is trained: this is what a step takes by closed form.
+    print(run.predict())
+"""

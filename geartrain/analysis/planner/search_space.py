@@ -1,0 +1,148 @@
+"""The planner's search space: strategies and the option values tried for each.
+
+Strategies whose effect is "exact" produce the weights of synchronous training, up to rounding, and are ranked by time
+alone. All others change convergence; see `inexact_strategies`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.stages import as_block_chain
+from geartrain.perf.workload.tp_sharding import shardable_sequence_blocks
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_options
+from geartrain.training.core.strategy_parse import build_strategy
+
+_INCOMPARABLE_REASONS: Mapping[str, str] = {
+    "aggregating_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",
+    "dynamic_batch_size": "the number of samples in its steps depends on timing, so they cannot be compared with the others",
+}
+"""Maps a strategy requirement to the reason why it makes step times incomparable."""
+
+_STARTING_POINTS: Mapping[str, Sequence[str]] = {
+    "spp": ("spp:pp=2,schedule=1f1b",),
+    "fsdp": ("fsdp", "fsdp:dp_shard=2", "fsdp:tp=2"),
+    "pipeline": ("pipeline", "pipeline:tp=2"),
+}
+"""Non-default starting points of the search, each a separate row of the plan.
+
+Hybrid sharding and combined parallelism are thus listed next to the strategies they are built from.
+"""
+
+_SEQUENCE_PARALLEL_STARTS = {"tensor_parallel": ("tensor_parallel:sequence_parallel=true",)}
+"""Starting points for transformers: sequence parallelism sends the same bytes and uses less memory."""
+
+_LAYOUT_OPTIONS = ("dp_shard", "fsdp", "partition", "tp")
+"""Options that are tuned only if the starting point sets them."""
+
+_MAX_RANKS: Mapping[str, int] = {"spp": 16}
+"""Largest world size at which to try strategies whose own planning would take minutes beyond it."""
+
+
+def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
+    """Yield the search's starting configurations of all strategies equivalent to synchronous training."""
+    if ranks == 1:
+        yield parse("single")
+        return
+    sequence = any(shardable_sequence_blocks(workload.sequence_blocks, workload.tp_pairs, size) for size in (2, 4, 8))
+    start_specs = {**_STARTING_POINTS, **(_SEQUENCE_PARALLEL_STARTS if sequence else {})}
+    for name in exact_strategies():
+        if name == "single" or ranks > _MAX_RANKS.get(name, ranks):
+            continue
+        if len(as_block_chain(workload).blocks) > 1 or not STRATEGY_REGISTRY[name].kind.requirements.sequential_model:
+            for start in map(parse, start_specs.get(name, (name,))):
+                uses_tp = name == "tensor_parallel" or format_options(start).get("tp", "1") != "1"
+                if supports_world_size(start, ranks) and (workload.tp_pairs or not uses_tp):
+                    yield start
+
+
+def supports_world_size(strategy: Strategy, ranks: int) -> bool:
+    """Return whether `strategy` is worth trying on `ranks` workers.
+
+    It is not if its groups do not fit, or if it explicitly shards over all ranks, which duplicates the default.
+    """
+    if format_options(strategy).get("dp_shard") == str(ranks):
+        return False
+    try:
+        strategy.roles(ranks)
+    except ConfigurationError:
+        return False
+    return True
+
+
+def searchable_options(start: Strategy) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield (option, values to try) for a search that begins at `start`."""
+    current, defaults = format_options(start), format_options(type(start)())
+    for option, values in start.search_space.items():
+        if start.name == "tensor_parallel" or option not in _LAYOUT_OPTIONS or current[option] != defaults[option]:
+            yield option, values
+
+
+def exact_strategies() -> list[str]:
+    """Return the names of strategies equivalent to synchronous training that run on any cluster."""
+    return [
+        name
+        for name, entry in STRATEGY_REGISTRY.items()
+        if entry.kind.effect == "exact" and name not in incomparable_strategies()
+    ]
+
+
+def incomparable_strategies() -> dict[str, str]:
+    """Return, by strategy name, why its step time cannot be compared with the others."""
+    return {
+        name: reason
+        for name, entry in STRATEGY_REGISTRY.items()
+        for requirement, reason in _INCOMPARABLE_REASONS.items()
+        if getattr(entry.kind.requirements, requirement)
+    }
+
+
+def option_variants(strategy: Strategy, option: str, values: Sequence[str]) -> Iterator[Strategy]:
+    """Yield `strategy` with each other value of `option`. Invalid combinations raise during iteration."""
+    current = format_options(strategy)
+    for value in values:
+        if current[option] != value:
+            yield with_options(strategy, {option: value})
+
+
+def accumulation_steps(strategy: Strategy) -> int:
+    """Return the number of gradient accumulation steps, or 0 if the strategy has no such option.
+
+    Pipelines return 0: their `num_microbatches` fills the schedule and is searched like any other option.
+    """
+    return 0 if hasattr(strategy, "pp") else getattr(strategy, "num_microbatches", 0)
+
+
+def with_more_microbatches(strategy: Strategy, ranks: int, batch: int, factor: float) -> Strategy | None:
+    """Multiply the number of micro-batches by `factor`, rounded up to a power of two.
+
+    Returns None if the strategy has no gradient accumulation, if accumulation would change its results, or if the local
+    batch is too small.
+    """
+    current = accumulation_steps(strategy) if strategy.effect == "exact" else 0
+    _, num_shards = strategy.data_shard(0, ranks)
+    local_batch = batch // num_shards
+    if not current or current == local_batch or not 1 < factor <= local_batch / current:
+        return None
+    num_microbatches = min(current * max(2, 2 ** math.ceil(math.log2(factor))), local_batch)
+    return with_options(strategy, {"num_microbatches": str(num_microbatches)})
+
+
+def with_options(strategy: Strategy, options: Mapping[str, Any]) -> Strategy:
+    """Return a copy of `strategy` with `options` changed."""
+    return build_strategy(type(strategy), {**format_options(strategy), **options})
+
+
+def inexact_strategies() -> list[str]:
+    """Return the names of strategies whose weights differ from those of synchronous training."""
+    return [
+        name
+        for name, entry in STRATEGY_REGISTRY.items()
+        if entry.kind.effect != "exact" and name not in incomparable_strategies()
+    ]

@@ -1,0 +1,70 @@
+"""Predict a training step from the strategy's analytical cost model."""
+
+from __future__ import annotations
+
+from geartrain.analysis.predict import derived
+from geartrain.analysis.predict.memory import rank_memory
+from geartrain.analysis.predict.meta_cost import simulate_step_cost
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.cluster.batch_split import even_split_size
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.contention import with_contention
+from geartrain.perf.step_cost import Cost
+from geartrain.strategies import parse
+from geartrain.training.core.strategy import check_batch_size
+
+
+def predict(spec: RunSpec) -> Prediction:
+    """Predict a step with the analytical model. Raises `ConfigurationError` if the run is invalid."""
+    placement = spec.placement()
+    cost = estimate_step_cost(spec, placement)
+    overhead = derived.step_overhead(spec, placement, cost.hidden_communication)
+    compute, step_time = cost.compute + overhead, cost.step_time + overhead
+    if step_time <= 0:
+        raise ConfigurationError(f"a step of {spec} takes no time by {spec.compute_model}; give another --compute")
+    joules, notes = derived.energy(placement, step_time, compute + cost.codec, cost.exposed_communication)
+    memory = rank_memory(cost, placement)
+    workers = cost.sent[: placement.num_workers]
+    return Prediction(
+        spec=spec,
+        estimator="analytical model" if spec.strategy.has_analytical_model else "simulated",
+        step_time=step_time,
+        compute=compute,
+        exposed_communication=cost.exposed_communication,
+        wait=cost.wait,
+        bubble=cost.bubble,
+        codec=cost.codec,
+        hidden_communication=cost.hidden_communication,
+        bytes_per_rank=sum(traffic.nbytes for traffic in workers) / len(workers),
+        messages_per_rank=sum(traffic.messages for traffic in workers) / len(workers),
+        max_bytes_sent=max(traffic.nbytes for traffic in cost.sent),
+        memory=memory,
+        fits=all(usage.fits for usage in memory),
+        throughput=spec.batch / step_time,
+        mfu=derived.mfu(spec, placement, step_time),
+        efficiency=scaling_efficiency(spec, step_time),
+        energy=joules,
+        price=derived.price(placement, step_time),
+        notes=(*cost.notes, *derived.batch_split_notes(spec, placement), *notes),
+    )
+
+
+def estimate_step_cost(spec: RunSpec, placement: Placement) -> Cost:
+    """Resolve the strategy's model- and cluster-dependent options and return its step cost.
+
+    Strategies without an analytical model are simulated for a few steps.
+    """
+    cost_args = (spec.workload, placement, spec.batch, with_contention(spec.compute_model, placement))
+    strategy = spec.strategy.resolve_options(*cost_args)
+    check_batch_size(strategy, spec.ranks, spec.batch)  # planning may add DP replicas
+    return strategy.cost(*cost_args) if strategy.has_analytical_model else simulate_step_cost(strategy, *cost_args)
+
+
+def scaling_efficiency(spec: RunSpec, step_time: float) -> float:
+    """Return per-worker throughput relative to a single worker with the same local batch size."""
+    samples = even_split_size(spec.batch, spec.ranks, 0)
+    single = parse("single").cost(spec.workload, Placement(spec.cluster, 1), samples, spec.compute_model)
+    single_time = single.step_time + spec.compute_model.loop_overhead
+    return (spec.batch / step_time / spec.ranks) / (samples / single_time)

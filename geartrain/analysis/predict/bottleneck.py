@@ -1,0 +1,232 @@
+"""Explain a prediction: its bottleneck, break-even bandwidth and most effective improvement.
+
+Each what-if evaluates the analytical model with one value changed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.cluster_edits import get_cluster_value, with_cluster_value, with_faster_devices
+from geartrain.analysis.predict.explanation import Bottleneck, Explanation, Improvement
+from geartrain.analysis.predict.memory import fullest_rank
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.units import format_bandwidth, format_size
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.strategies import parse
+
+_MAX_EVALUATIONS = 40
+"""Maximum number of predictions in a break-even search."""
+
+_BISECTION_RATIO = 1.0002
+"""The break-even search stops when the ratio of its bounds falls below this."""
+
+_MIN_GAIN = 0.005
+"""Smallest fraction of the step time that an improvement must save to be reported."""
+
+_DOUBLE_BATCH = "twice the batch"
+
+_BOTTLENECK_TEMPLATES: Mapping[Bottleneck, str] = {
+    "compute": "compute: {share:.0%} of the step",
+    "memory traffic": "memory bandwidth: {share:.0%} of the step is compute that waits for device memory",
+    "launches": "kernel launches: {share:.0%} of the step is compute, most of it launch overhead",
+    "bandwidth": "network bandwidth: {share:.0%} of the step is exposed communication",
+    "latency": "network latency: {share:.0%} of the step is exposed communication",
+    "wait": "waiting for other ranks: {share:.0%} of the step",
+    "bubble": "pipeline bubble: {share:.0%} of the step",
+    "codec": "encoding and decoding: {share:.0%} of the step",
+}
+
+
+def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explanation:
+    """Find a prediction's bottleneck and the changes that would speed it up.
+
+    Args:
+        others: Predictions of the same run with other strategies.
+    """
+    base = prediction if prediction.estimator == "analytical model" else predict(prediction.spec)
+    gains = dict(_what_ifs(base))
+    bound, fraction = _find_bottleneck(prediction, base, gains)
+    analytical = [other if other.estimator == "analytical model" else predict(other.spec) for other in others]
+    improvements = [
+        item
+        for item in (*gains.values(), *(_strategy_improvement(base, other) for other in analytical))
+        if item.gain >= _MIN_GAIN
+    ]
+    improvements.sort(key=lambda item: -item.gain)
+    if bound == "memory":
+        return Explanation(bound, fraction, _memory_sentence(prediction), tuple(improvements))
+    sentence = _BOTTLENECK_TEMPLATES[bound].format(share=fraction)
+    if bound in ("bandwidth", "latency"):
+        sentence += _describe_best_alternative(base, analytical) + _describe_break_even(base)
+    return Explanation(bound, fraction, sentence + _describe_best_improvement(improvements), tuple(improvements))
+
+
+def _describe_best_improvement(improvements: Sequence[Improvement]) -> str:
+    """Describe the best improvement. A larger batch changes training, so it is listed separately."""
+    best = next((item for item in improvements if item.change != _DOUBLE_BATCH), None)
+    batch = next((item for item in improvements if item.change == _DOUBLE_BATCH), None)
+    text = f"; best upgrade: {best.change}, {best.gain:.0%} less time per sample" if best else ""
+    return text + (f" ({_DOUBLE_BATCH}: {batch.gain:.0%})" if batch and best else "")
+
+
+def break_even(
+    spec: RunSpec, key: str, advantage: Callable[[Prediction], float], low: float, high: float
+) -> float | None:
+    """Return the value of a cluster constant at which `advantage` changes sign, or None.
+
+    Args:
+        key: A key of `CLUSTER_SETTERS`.
+        advantage: Positive for a favorable prediction; must be monotonic in the constant.
+        low, high: Positive bounds of the search, which bisects on a log scale.
+    """
+
+    def advantage_at(value: float) -> float:
+        return advantage(predict(replace(spec, cluster=with_cluster_value(spec.cluster, key, value))))
+
+    first = advantage_at(low)
+    if first * advantage_at(high) > 0:
+        return None
+    for _ in range(_MAX_EVALUATIONS - 2):
+        if high / low < _BISECTION_RATIO:
+            break
+        middle = math.sqrt(low * high)
+        low, high = (middle, high) if advantage_at(middle) * first > 0 else (low, middle)
+    return math.sqrt(low * high)
+
+
+def _what_ifs(base: Prediction) -> Iterator[tuple[str, Improvement]]:
+    """Yield (changed key, improvement) for faster links, faster devices and a doubled batch."""
+    spec = base.spec
+    for key, factor, description in _link_changes(spec):
+        current = get_cluster_value(spec.cluster, key)
+        if current:
+            yield key, _cluster_improvement(base, description, with_cluster_value(spec.cluster, key, current * factor))
+    yield "device", _cluster_improvement(base, "devices twice as fast", with_faster_devices(spec.cluster, 2.0))
+    try:
+        doubled = predict(replace(spec, batch=2 * spec.batch))
+    except ConfigurationError:  # some strategies accept only the batch size they were planned for
+        return
+    if doubled.fits:
+        yield "batch", Improvement(_DOUBLE_BATCH, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time))
+
+
+def _link_changes(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
+    placement = spec.placement()
+    if placement.num_nodes > 1:
+        yield "links.bandwidth", 2.0, "twice the network bandwidth"
+        yield "links.latency", 0.5, "half the network latency"
+    if len(set(placement.nodes)) < placement.num_ranks:
+        yield "intra_node.bandwidth", 2.0, "twice the bandwidth inside nodes"
+        yield "intra_node.latency", 0.5, "half the latency inside nodes"
+
+
+def _cluster_improvement(base: Prediction, description: str, cluster: Cluster) -> Improvement:
+    other = predict(replace(base.spec, cluster=cluster))
+    return Improvement(description, other.step_time, 1 - other.step_time / base.step_time)
+
+
+def _strategy_improvement(base: Prediction, other: Prediction) -> Improvement:
+    return Improvement(str(other.spec.strategy), other.step_time, 1 - other.step_time / base.step_time)
+
+
+def _find_bottleneck(
+    prediction: Prediction, base: Prediction, gains: Mapping[str, Improvement]
+) -> tuple[Bottleneck, float]:
+    if not prediction.fits:
+        worst = fullest_rank(prediction.memory)
+        return "memory", worst.total / (worst.limit or worst.total)
+    parts: dict[Bottleneck, float] = {
+        "compute": prediction.compute,
+        "bandwidth": prediction.exposed_communication,
+        "wait": prediction.wait,
+        "bubble": prediction.bubble,
+        "codec": prediction.codec,
+    }
+    bound = max(parts, key=lambda item: parts[item])
+    fraction = parts[bound] / prediction.step_time
+    if bound == "bandwidth":
+        bandwidth, latency = (
+            max(
+                (gains[f"{where}.{name}"].gain for where in ("links", "intra_node") if f"{where}.{name}" in gains),
+                default=0,
+            )
+            for name in ("bandwidth", "latency")
+        )
+        bound = "latency" if latency > bandwidth else "bandwidth"
+    return (_compute_bottleneck(base) if bound == "compute" else bound), fraction
+
+
+def _compute_bottleneck(base: Prediction) -> Bottleneck:
+    """Return which helps most: doubling FLOP/s, doubling memory bandwidth or halving launch overhead."""
+    device = base.spec.cluster.nodes[0].device
+    kinds: tuple[tuple[Bottleneck, str, float], ...] = (
+        ("compute", "device.flops", 2.0),
+        ("memory traffic", "device.memory_bandwidth", 2 * device.memory_bandwidth),
+        ("launches", "device.launch_overhead", device.launch_overhead / 2),
+    )
+    gains = {
+        kind: _cluster_improvement(base, key, with_cluster_value(base.spec.cluster, key, value)).gain
+        for kind, key, value in kinds
+    }
+    return max(gains, key=lambda kind: gains[kind])
+
+
+def _describe_break_even(base: Prediction) -> str:
+    """Describe the link bandwidth at which the multi-node run is as fast as a single node."""
+    spec = base.spec
+    single_node, bandwidth = single_node_spec(spec), get_cluster_value(spec.cluster, "links.bandwidth")
+    if single_node is None or bandwidth is None:
+        return ""
+    throughput = predict(single_node).throughput
+    value = break_even(
+        spec, "links.bandwidth", lambda item: item.throughput - throughput, bandwidth / 1e4, bandwidth * 1e4
+    )
+    if value is not None:
+        return f"; faster than one node above {format_bandwidth(value)}"
+    return "" if base.throughput > throughput else "; slower than one node at any bandwidth"
+
+
+def single_node_spec(spec: RunSpec) -> RunSpec | None:
+    """Scale the run and its batch down to the first node. Return None if it already fits on that node."""
+    devices = spec.cluster.nodes[0].devices_per_node
+    if devices >= spec.ranks:
+        return None
+    strategy = spec.strategy if devices > 1 else parse("single")
+    return replace(spec, strategy=strategy, ranks=devices, batch=spec.batch * devices // spec.ranks)
+
+
+def _describe_best_alternative(base: Prediction, others: Sequence[Prediction]) -> str:
+    """Describe the exposed communication of the fastest other strategy, if it beats `base`."""
+    best = min(others, key=lambda item: item.step_time, default=base)
+    if best.step_time >= base.step_time * (1 - _MIN_GAIN):
+        return ""
+    return f" ({best.exposed_communication / best.step_time:.0%} with {best.spec.strategy})"
+
+
+def _memory_sentence(prediction: Prediction) -> str:
+    worst = fullest_rank(prediction.memory)
+    need, capacity, where = worst.shortage or (worst.total, worst.limit or 0, "its device")
+    kinds = worst.kinds if where == "its device" else worst.host
+    kind, largest = max(kinds.items(), key=lambda item: item[1])
+    needs = f"{worst.role} {worst.rank} needs {format_size(need)}, {format_size(need - capacity)} more than {where} has"
+    return f"memory: {needs}; most of it is {kind}, {format_size(largest)}{_describe_max_batch(prediction.spec)}"
+
+
+def _describe_max_batch(spec: RunSpec) -> str:
+    """Describe the largest local batch size that fits, found by bisection."""
+    low, high = 0, spec.batch // spec.ranks
+    while high - low > 1:
+        middle = (low + high) // 2
+        if predict(replace(spec, batch=middle * spec.ranks)).fits:
+            low = middle
+        else:
+            high = middle
+    if low:
+        return f"; {low} sample(s) for each worker would fit"
+    return "; no smaller batch fits" if spec.batch > spec.ranks else ""

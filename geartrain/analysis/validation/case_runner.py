@@ -1,0 +1,383 @@
+"""Run a validation case on the simulated engine and on another engine, and compute the errors.
+
+A finished case is saved as `DIR/cells/NAME.json`, so that validation can be resumed. The same object, plus
+`trustworthy` and `why_not`, appears in `details.cells` of the "emulated" and "real" sections of `validation.json`. Next
+to it are `bars` (grid, what, found, met, worst) and `order` (group, tau); see `geartrain.analysis.validation.verdict`.
+Its keys are:
+
+    grid, engine, task, strategy, cluster, workers, ranks, batch, steps
+    simulated, measured     the mean step after warm-up (the first third), in seconds; null after a failure.
+                            step_time is that of each step's slowest worker. compute, exposed_communication, wait
+                            and hidden_communication are means over workers, since the slowest one varies among
+                            workers that finish together. bytes_sent and messages are per worker.
+    errors                  {step_time, compute, exposed_communication, wait}: simulated - measured, as a fraction of
+                            the measured step time
+    bandwidth_term          seconds per step that the busiest link needs at full bandwidth
+    small_collective        seconds of an all-reduce of 4-byte messages on the same cluster and number of ranks
+    host_busy               fraction of the host's cores in use during the measurement
+    folders                 {simulated, measured}: folders of the runs below DIR, each with run.json, steps.jsonl and
+                            trace.json.gz; null without --out
+    failed                  error message, or null
+    config                  the complete configuration
+    trustworthy, why_not    whether the measurement is reliable, and if not why; null for real runs
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import statistics
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from geartrain.analysis.calibration.op_timing import measure_table
+from geartrain.analysis.compare.cell import CellResult, run_cell
+from geartrain.analysis.compare.grid import Cell, Grid
+from geartrain.analysis.validation.grid import ValidationCase
+from geartrain.common.errors import ConfigurationError, OutputError, RunError
+from geartrain.common.usercode.trust import named_by_data
+from geartrain.common.write import report_write_errors, write_files_atomically
+from geartrain.engines.base import Engine
+from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks import get_task
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster import Cluster, ServicePlacement, load_cluster
+from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, MeasuredCompute
+from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.files import checksummed_json, read_checksummed_json, to_jsonable
+from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.means import mean_step
+from geartrain.perf.workload.spec import Workload
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Task
+
+PHASES = ("step_time", "compute", "exposed_communication", "wait")
+CELLS_DIR, RUNS_DIR = "cells", "runs"
+"""Subfolders of the output directory."""
+
+_STARTUP_SECONDS = 4.0  # to start and stop an emulated run; measured with 4 to 12 nodes
+_PROBE_CLUSTER = "ethernet-1g"  # can be emulated on any host that supports emulation
+_WARM_UP, _REPEATS = 10, 40  # small all-reduces
+_WARMUP_DIVISOR = 3  # a third of the steps, rounded up: with eight workers, steps 2 and 3 are sometimes slow
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PhaseMeans:
+    """Mean per-step times in seconds, and traffic per worker, after warm-up."""
+
+    step_time: float
+    compute: float
+    exposed_communication: float
+    wait: float
+    hidden_communication: float
+    bytes_sent: float
+    messages: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class CaseOutcome:
+    """Simulated and measured results of one validation case; see the module docstring for the fields.
+
+    A field is None if a run failed or it does not apply.
+    """
+
+    case: ValidationCase
+    simulated: PhaseMeans | None = None
+    measured: PhaseMeans | None = None
+    bandwidth_term: float | None = None
+    small_collective: float | None = None
+    host_busy: float | None = None
+    folders: dict[str, str] = field(default_factory=dict)
+    failed: str | None = None
+    interrupted: bool = False
+
+    @property
+    def step_error(self) -> float | None:
+        return self.errors.get("step_time")
+
+    @property
+    def errors(self) -> dict[str, float]:
+        """Phase -> (simulated - measured) / measured step time; empty when one of both is missing."""
+        if self.simulated is None or self.measured is None or self.measured.step_time <= 0:
+            return {}
+        pairs = {phase: (getattr(self.simulated, phase), getattr(self.measured, phase)) for phase in PHASES}
+        return {
+            phase: (simulated - measured) / self.measured.step_time for phase, (simulated, measured) in pairs.items()
+        }
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the JSON object saved for this case, without the trust verdict."""
+        case = self.case
+        return {
+            "grid": case.grid,
+            "engine": case.engine,
+            "task": case.task,
+            "strategy": str(case.strategy),
+            "cluster": case.cluster.name,
+            "workers": case.workers,
+            "ranks": case.workers + len(_services(case)),
+            "batch": case.batch,
+            "steps": case.steps,
+            "simulated": to_jsonable(self.simulated),
+            "measured": to_jsonable(self.measured),
+            "errors": self.errors,
+            "bandwidth_term": self.bandwidth_term,
+            "small_collective": self.small_collective,
+            "host_busy": self.host_busy,
+            "folders": self.folders or None,
+            "failed": self.failed,
+            "config": case_config(case),
+        }
+
+
+def case_config(case: ValidationCase) -> dict[str, Any]:
+    """Return the complete configuration of a case as a JSON-compatible dict."""
+    values = {**vars(case), "strategy": str(case.strategy), "cluster": case.cluster.model_dump(mode="json")}
+    values |= {"compute": case.compute, "warm_up": f"1/{_WARMUP_DIVISOR}"}
+    result: dict[str, Any] = to_jsonable(values)
+    return result
+
+
+class CaseRunner:
+    """Runs validation cases in sequence, reusing engines and measurements.
+
+    Args:
+        out: Output folder; None saves nothing.
+        resume: Whether to reuse results in `out` that have the same configuration.
+    """
+
+    def __init__(self, out: Path | None, resume: bool = False) -> None:
+        self._out, self._resume = out, resume
+        self._emulated = EmulatedEngine(ROOFLINE)
+        self._small_collective_times: dict[tuple[Cluster, int], float] = {}
+        self._models: dict[tuple[str, int], ComputeModel] = {}
+
+    def close(self) -> None:
+        """Tear down the emulated networks."""
+        self._emulated.close()
+
+    def load_saved(self, case: ValidationCase) -> CaseOutcome | None:
+        """Return the saved outcome of `case` when resuming, or None if it must be run."""
+        if self._out is None or not self._resume:
+            return None
+        try:
+            saved = read_checksummed_json(self._file(case), "outcome of a cell")
+            if saved["config"] != case_config(case) or saved["failed"]:
+                return None
+            return CaseOutcome(
+                case=case,
+                simulated=PhaseMeans(**saved["simulated"]),
+                measured=PhaseMeans(**saved["measured"]),
+                bandwidth_term=saved["bandwidth_term"],
+                small_collective=saved["small_collective"],
+                host_busy=saved["host_busy"],
+                folders=saved["folders"] or {},
+            )
+        except (KeyError, TypeError, ConfigurationError):
+            return None
+
+    def run(self, case: ValidationCase) -> CaseOutcome:
+        """Simulate and measure a case, and save the outcome. Run failures are reported in the outcome."""
+        outcome = self._run(case)
+        if self._out is not None and not outcome.interrupted:
+            file = self._file(case)
+            try:
+                with report_write_errors(file):
+                    file.parent.mkdir(parents=True, exist_ok=True)
+                write_files_atomically({file: checksummed_json(outcome.as_json())})
+            except OutputError as error:  # still return the measurements
+                return replace(outcome, failed="\n".join(filter(None, (outcome.failed, str(error)))))
+        return outcome
+
+    def _run(self, case: ValidationCase) -> CaseOutcome:
+        model = self._compute_model(case)
+        simulated, simulated_record = self._run_on_engine(case, "simulated", SimulatedEngine(model))
+        if simulated.error or simulated_record is None:
+            return CaseOutcome(case=case, failed=simulated.error, interrupted=simulated.interrupted)
+        try:
+            small = self._small_collective(case) if case.engine == "emulated" else None
+        except RunError as error:
+            return CaseOutcome(case=case, failed=f"small all-reduces failed: {error}")
+        engine = self._emulated if case.engine == "emulated" else RealEngine()
+        measured, record = self._run_on_engine(case, case.engine, engine)
+        folders = {"simulated": simulated.out, "measured": measured.out}
+        return CaseOutcome(
+            case=case,
+            simulated=phase_means(simulated_record) if simulated.mean else None,
+            measured=phase_means(record) if measured.mean else None,
+            bandwidth_term=bandwidth_term(case, simulated_record),
+            small_collective=small,
+            host_busy=record.emulation.get("host_busy") if record else None,
+            folders={kind: os.path.relpath(path, self._out) for kind, path in folders.items() if path and self._out},
+            failed=measured.error,
+            interrupted=measured.interrupted,
+        )
+
+    def _run_on_engine(
+        self, case: ValidationCase, engine_name: str, engine: Engine
+    ) -> tuple[CellResult, RunRecord | None]:
+        recording = _RecordingEngine(engine)
+        task = _load_task(case.task)
+        out = None if self._out is None else self._out / RUNS_DIR / _folder(case) / engine_name
+        grid = Grid(
+            task=task,
+            subject=case.task,
+            workload=cached_task_workload(case.task),
+            meta=False,
+            strategies=[case.strategy],
+            clusters=[case.cluster],
+            ranks=[case.workers],
+            engine=lambda cluster: recording,
+            engine_name=engine_name,
+            steps=case.steps,
+            batch=case.batch,
+            seed=case.seed,
+            out=out,
+            options={"task": case.task, "grid": case.grid, "compute": case.compute},
+        )
+        grid.check()
+        return run_cell(grid, Cell(case.strategy, case.cluster, case.workers)), recording.record
+
+    def _compute_model(self, case: ValidationCase) -> ComputeModel:
+        if case.engine == "emulated":
+            return ROOFLINE
+        samples = case.batch // case.workers
+        key = (case.task, samples)
+        if key not in self._models:
+            self._models[key] = MeasuredCompute(measure_table(_load_task(case.task), [samples]))
+        return self._models[key]
+
+    def _small_collective(self, case: ValidationCase) -> float:
+        ranks = case.workers + len(_services(case))
+        key = (case.cluster, ranks)
+        if key not in self._small_collective_times:
+            record = self._emulated.run(time_small_all_reduces, case.cluster, workers=ranks, seed=case.seed)
+            if record.interrupted:
+                raise KeyboardInterrupt
+            # A collective ends with its slowest rank; the median removes outliers caused by host load.
+            self._small_collective_times[key] = statistics.median(
+                max(times) for times in zip(*record.results, strict=True)
+            )
+        return self._small_collective_times[key]
+
+    def _file(self, case: ValidationCase) -> Path:
+        assert self._out is not None, "result files require an output folder"
+        return self._out / CELLS_DIR / f"{case.name}.json"
+
+
+class _RecordingEngine(Engine):
+    """Wraps an engine and keeps the record of its last run."""
+
+    name = "watched"
+    capabilities = frozenset({"real_time", "virtual_time"})
+
+    def __init__(self, inner: Engine) -> None:
+        self._inner = inner
+        self.record: RunRecord | None = None
+
+    def run(
+        self,
+        main: Callable[[Context], Any],
+        cluster: Cluster,
+        *,
+        workers: int,
+        services: Sequence[ServicePlacement] = (),
+        seed: int = 0,
+        meta: bool = False,
+    ) -> RunRecord:
+        """See `Engine.run`."""
+        self.record = self._inner.run(main, cluster, workers=workers, services=services, seed=seed, meta=meta)
+        return self.record
+
+
+def phase_means(record: RunRecord | None) -> PhaseMeans | None:
+    """Average a run's steps after warm-up. Return None if no step finished."""
+    if record is None:
+        return None
+    breakdown = break_down_run(record)
+    finished = list(breakdown.finished_steps().values())
+    warm_up = min(-(-len(finished) // _WARMUP_DIVISOR), max(len(finished) - 1, 0))
+    mean = mean_step(breakdown, warm_up)
+    if mean is None:
+        return None
+    rank_steps = [rank_step for step in finished[warm_up:] for rank_step in step]
+
+    def average(phase: str) -> float:
+        return statistics.fmean(getattr(rank_step, phase) for rank_step in rank_steps)
+
+    return PhaseMeans(
+        step_time=mean.step_time,
+        compute=average("compute"),
+        exposed_communication=average("exposed_communication"),
+        wait=average("wait"),
+        hidden_communication=average("hidden_communication"),
+        bytes_sent=mean.bytes_sent,
+        messages=mean.messages,
+    )
+
+
+@functools.cache
+def cached_task_workload(task: str) -> Workload:
+    """Return the traced workload of the task named `task`."""
+    return task_workload(_load_task(task))
+
+
+def time_small_all_reduces(ctx: Context) -> list[float]:
+    """Per-rank program that returns the seconds of repeated all-reduces with 4-byte messages.
+
+    Gloo splits a tensor into two chunks per rank and skips empty ones, so the tensor has two elements per rank.
+    """
+    tensor, seconds = torch.zeros(2 * dist.get_world_size(ctx.workers)), []
+    for _ in range(_WARM_UP + _REPEATS):
+        begin = ctx.clock.now()
+        dist.all_reduce(tensor, group=ctx.workers)
+        seconds.append(ctx.clock.now() - begin)
+    return seconds[_WARM_UP:]
+
+
+def bandwidth_term(case: ValidationCase, record: RunRecord) -> float | None:
+    """Return the seconds per step that the busiest link of a simulated run needs at full bandwidth."""
+    placement = Cell(case.strategy, case.cluster, case.workers).placement()
+    capacities = {link.name: link.capacity for link in placement.links}
+    busy = [nbytes / capacities[name] for name, nbytes in record.link_bytes.items()]
+    return max(busy) / case.steps if busy else None
+
+
+def estimate_duration(case: ValidationCase) -> float:
+    """Estimate the wall-clock seconds of a case from its analytical model."""
+    cell = Cell(case.strategy, case.cluster, case.workers)
+    step = case.strategy.cost(cached_task_workload(case.task), cell.placement(), case.batch).step_time
+    return 2 * _STARTUP_SECONDS + case.steps * step
+
+
+def unavailable_reason(engine: str) -> str | None:
+    """Return the reason why `engine` cannot run on this host, or None if it can."""
+    if engine == "real":
+        return None
+    try:
+        EmulatedEngine().run(time_small_all_reduces, load_cluster(_PROBE_CLUSTER), workers=2)
+    except ConfigurationError as error:
+        return str(error)
+    return None
+
+
+def _services(case: ValidationCase) -> tuple[ServicePlacement, ...]:
+    return tuple(case.strategy.roles(case.workers).services)
+
+
+def _folder(case: ValidationCase) -> str:
+    text = f"{case.grid}--{case.task}"
+    return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
+
+
+def _load_task(name: str) -> Task:
+    """Load a task named in a grid file."""
+    with named_by_data():
+        return get_task(name)

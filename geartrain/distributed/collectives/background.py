@@ -1,0 +1,70 @@
+"""Run blocking collectives in a background task to overlap them with compute."""
+
+from __future__ import annotations
+
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.distributed.collectives.registry import Collective
+from geartrain.training.core.context import Context
+
+
+class BackgroundCollectives:
+    """Runs collectives in a background task, in the order they were started.
+
+    Gloo receives can be waited for but not polled, so a point-to-point collective needs a task that can block and a
+    dedicated process group. Tensors are not copied.
+
+    Args:
+        ctx: This rank's context.
+        group: Process group used by nothing else.
+        function: Default collective. See `geartrain.distributed.collectives.registry`.
+        name: Name of the background task.
+
+    Example:
+        lane = CollectiveLane(ctx, group, ring_all_reduce)
+        lane.start(flat)
+        ...  # compute
+        lane.wait()
+    """
+
+    def __init__(self, ctx: Context, group: dist.ProcessGroup, function: Collective, name: str = "collectives") -> None:
+        self._group, self._function, self._todo, self._done = group, function, ctx.queue(), ctx.queue()
+        self._pending = 0
+        # As a daemon it does not keep a rank alive whose peers are gone.
+        self._task = ctx.spawn(self._loop, name, daemon=True)
+
+    def _loop(self) -> None:
+        while (task := self._todo.get()) is not None:
+            function, tensors = task
+            function(*tensors, self._group)
+            self._done.put(tensors)
+
+    def start(self, *tensors: Tensor, function: Collective | None = None) -> None:
+        """Enqueue a collective. Do not use its tensors until `wait` returns.
+
+        Args:
+            tensors: Tensor arguments of the collective.
+            function: Collective to run instead of the default.
+        """
+        self._pending += 1
+        self._todo.put((function or self._function, tensors))
+
+    def wait(self) -> None:
+        """Block until all enqueued collectives have completed."""
+        while self._pending:
+            self._done.get()
+            self._pending -= 1
+
+    def ready(self) -> bool:
+        """Return whether all enqueued collectives have completed, without blocking."""
+        while self._pending and self._done.ready():
+            self._done.get()
+            self._pending -= 1
+        return not self._pending
+
+    def close(self) -> None:
+        """Stop the background task."""
+        self._todo.put(None)
+        if not self._pending:  # Otherwise a peer is missing, and the task ends with the rank.
+            self._task.join()

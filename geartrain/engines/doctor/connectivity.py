@@ -1,0 +1,116 @@
+"""Tests reachability and bandwidth with plain sockets, so that no process group is needed."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+
+CONNECT_TIMEOUT = 3.0  # seconds (heuristic)
+_SEND_SECONDS = 0.3  # per direction (heuristic)
+_WARMUP_SECONDS = 0.1  # excluded because of TCP slow start (heuristic)
+_CHUNK_BYTES = 1 << 18
+_MAX_PARALLEL_PROBES = 32  # heuristic
+_SEND, _RECEIVE = b"s", b"t"
+_BANDWIDTH_FORMAT = struct.Struct("d")
+
+
+@dataclass(frozen=True)
+class ProbeEndpoint:
+    """The address and port of a machine's probe server."""
+
+    address: str
+    port: int
+
+
+class ProbeServer:
+    """Context manager that serves connection and bandwidth tests.
+
+    It listens on an ephemeral port, as gloo and NCCL do.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._server = socket.create_server((address, 0), backlog=socket.SOMAXCONN)
+        self.endpoint = ProbeEndpoint(address, self._server.getsockname()[1])
+
+    def __enter__(self) -> ProbeServer:
+        threading.Thread(target=self._accept, daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(OSError):
+            self._server.shutdown(socket.SHUT_RDWR)  # else the thread that accepts keeps it open
+        self._server.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                sock, _ = self._server.accept()
+                threading.Thread(target=self._handle_connection, args=(sock,), daemon=True).start()
+
+    def _handle_connection(self, sock: socket.socket) -> None:
+        with sock, suppress(OSError):
+            sock.settimeout(CONNECT_TIMEOUT + _SEND_SECONDS)
+            command = sock.recv(1)
+            if command == _SEND:
+                _send_stream(sock)
+            elif command == _RECEIVE:
+                sock.sendall(_BANDWIDTH_FORMAT.pack(_receive_stream(sock)))
+
+
+def check_reachability(endpoints: Sequence[ProbeEndpoint]) -> list[str]:
+    """Return the connection error for each endpoint, or "" if it is reachable."""
+    with ThreadPoolExecutor(_MAX_PARALLEL_PROBES) as pool:
+        return list(pool.map(_try_connect, endpoints))
+
+
+def _try_connect(endpoint: ProbeEndpoint) -> str:
+    try:
+        socket.create_connection((endpoint.address, endpoint.port), timeout=CONNECT_TIMEOUT).close()
+    except TimeoutError:
+        return "no answer"
+    except OSError as error:
+        return (error.strerror or str(error)).lower()
+    return ""
+
+
+def measure_bandwidth(endpoint: ProbeEndpoint) -> tuple[float, float]:
+    """Return the (upload, download) bandwidth of one connection in bytes/s, or zeros on failure."""
+    try:
+        with socket.create_connection((endpoint.address, endpoint.port), timeout=CONNECT_TIMEOUT) as sock:
+            sock.settimeout(CONNECT_TIMEOUT + _SEND_SECONDS)
+            sock.sendall(_RECEIVE)
+            _send_stream(sock)
+            upload = _BANDWIDTH_FORMAT.unpack(sock.recv(_BANDWIDTH_FORMAT.size, socket.MSG_WAITALL))[0]
+        with socket.create_connection((endpoint.address, endpoint.port), timeout=CONNECT_TIMEOUT) as sock:
+            sock.settimeout(CONNECT_TIMEOUT + _SEND_SECONDS)
+            sock.sendall(_SEND)
+            return upload, _receive_stream(sock)
+    except (OSError, struct.error):
+        return 0.0, 0.0
+
+
+def _send_stream(sock: socket.socket) -> None:
+    """Send data for a fixed duration, then close the sending side."""
+    chunk, deadline = bytes(_CHUNK_BYTES), time.monotonic() + _SEND_SECONDS
+    while time.monotonic() < deadline:
+        sock.sendall(chunk)
+    sock.shutdown(socket.SHUT_WR)
+
+
+def _receive_stream(sock: socket.socket) -> float:
+    """Receive until end of stream and return the throughput in bytes/s, excluding the warmup."""
+    buffer, begin = bytearray(_CHUNK_BYTES), time.monotonic()
+    since, counted, last = begin, 0, begin
+    while received := sock.recv_into(buffer):
+        last = time.monotonic()
+        if last < begin + _WARMUP_SECONDS:
+            since, counted = last, 0
+        else:
+            counted += received
+    return counted / (last - since) if last > since else 0.0

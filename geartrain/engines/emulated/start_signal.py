@@ -1,0 +1,15 @@
+"""Signals the start of the user's program, so that setup traffic is excluded from link counters."""
+
+from __future__ import annotations
+
+import socket
+
+channel: socket.socket | None = None
+"""Socket to the supervisor, or None if this process was not forked by one."""
+
+
+def signal_program_start() -> None:
+    """Block until the supervisor has read the link counters. One rank calls this once all have joined."""
+    if channel is not None:
+        channel.send(b"?")
+        channel.recv(1)

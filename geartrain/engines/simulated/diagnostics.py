@@ -1,0 +1,333 @@
+"""Builds error reports for failed simulations: what each rank waits for, where, and the likely cause."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+from geartrain.common.errors import CollectiveMismatch, DeadlockError, GeartrainError, RankFailed, RunError, ScriptError
+from geartrain.common.units import format_size, format_time
+from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location, user_stack, user_traceback
+from geartrain.engines.simulated.core.scheduler import SimThread
+from geartrain.engines.simulated.desync import format_findings
+from geartrain.engines.simulated.fabric import Fabric, format_ranks
+from geartrain.engines.simulated.fake_cuda import unsupported
+from geartrain.engines.simulated.rendezvous import (
+    PendingCollective,
+    PendingMessage,
+    SimulatedGroupState,
+    describe_mismatch,
+)
+
+
+class RankProcessError(Exception):
+    """Picklable summary of an exception in a rank process, since the original may not be picklable.
+
+    Args:
+        type_name: Name of the exception type.
+        message: The exception message.
+        stack: Traceback frames in the user's program.
+    """
+
+    def __init__(self, type_name: str, message: str, stack: Sequence[SourceLocation]) -> None:
+        super().__init__(type_name, message, stack)
+        self.type_name, self.message, self.stack = type_name, message, stack
+
+    @classmethod
+    def from_exception(cls, error: BaseException) -> RankProcessError:
+        """Summarize `error` by its type name, message and user stack."""
+        return cls(type(error).__name__, _safe_str(error), tuple(user_traceback(error)))
+
+    def __str__(self) -> str:
+        return f"{self.type_name}: {self.message}"
+
+
+class FailureExplainer:
+    """Builds the exception that explains why a simulated run failed."""
+
+    def __init__(self) -> None:
+        self.fabric: Fabric
+
+    def __call__(self, error: BaseException | None, thread: SimThread | None) -> BaseException:
+        if thread is None:
+            return self._deadlock_error()
+        if error is None:
+            return ScriptError(
+                f"rank {thread.rank} waits for something that the virtual clock "
+                f"cannot see: a thread, a lock, a process, a socket or input\n{_format_thread_stack(thread, now=True)}\n"
+                "  change:  remove it under `geartrain simulate`, or start background work with ctx.spawn"
+            )
+        if isinstance(error, KeyboardInterrupt):
+            return error
+        if isinstance(error, CollectiveMismatch):
+            text = f"{error}\n{self._format_thread_states(thread, error)}"
+            cause = self._likely_mismatch_cause(thread)
+            text += f"\n  likely:  {cause}" if cause else ""
+            text += format_findings(self.fabric.findings())
+            return CollectiveMismatch(text, rank=thread.rank, step=_current_step(thread))
+        if isinstance(error, GeartrainError):
+            if isinstance(error, RunError) and error.rank is None:
+                error.rank, error.step = thread.rank, _current_step(thread)
+            return error
+        text, suggestion = self._format_exception(error, thread), suggest_fix(error)
+        if suggestion:
+            return ScriptError(f"{text}\n{suggestion}")
+        failed = RankFailed(text, rank=thread.rank, step=_current_step(thread))
+        failed.__cause__ = error  # with its traceback, where it was raised in this process
+        return failed
+
+    # --- deadlocks ---
+
+    def _deadlock_error(self) -> BaseException:
+        ended = self._exited_ranks()
+        awaited = [rank for rank in ended if any(rank in _awaited_ranks(t) for t in self._blocked_threads())]
+        awaited = awaited or self._exited_ranks_blocking_tasks(ended)
+        if awaited:
+            return RankFailed(
+                f"{format_ranks(awaited)} ended while others wait for {'it' if len(awaited) == 1 else 'them'} "
+                f"(t = {format_time(self.fabric.scheduler.now)})\n"
+                f"{self._format_thread_states()}\n"
+                f"  likely:  the program of {format_ranks(awaited)} returned or exited before the others were done with "
+                f"{'it' if len(awaited) == 1 else 'them'}; all ranks must make the same calls"
+                f"{format_findings(self.fabric.findings())}",
+                rank=awaited[0],
+            )
+        return DeadlockError(
+            f"no rank can continue at t = {format_time(self.fabric.scheduler.now)}\n"
+            f"{self._format_thread_states()}\n  likely:  {self._likely_deadlock_cause()}"
+            f"{format_findings(self.fabric.findings())}"
+        )
+
+    def _blocked_threads(self) -> list[SimThread]:
+        return [t for t in self.fabric.scheduler.threads if t.waits_for is not None and not t.daemon]
+
+    def _exited_ranks_blocking_tasks(self, ended: list[int]) -> list[int]:
+        """Return the exited ranks that block a background task on which another thread depends.
+
+        Such a task either belongs to a server or is awaited by its own rank.
+        """
+        tasks = [t for t in self.fabric.scheduler.threads if t.daemon and not t.ended.done]
+        reached = {rank for t in self._blocked_threads() for rank in _awaited_ranks(t) or [t.rank]}
+        return [rank for rank in ended if any(t.rank in reached and rank in _awaited_ranks(t) for t in tasks)]
+
+    def _exited_ranks(self) -> list[int]:
+        return [t.rank for t in self.fabric.scheduler.threads if not t.name and t.ended.done]
+
+    def _format_thread_states(
+        self, raised: SimThread | None = None, error: BaseException | None = None, limit: int = 32
+    ) -> str:
+        """Format the state and stack of every thread, grouping the ranks at the same location.
+
+        Args:
+            raised: The thread that raised `error`. Its frames are gone, so the traceback is used.
+            limit: Maximum number of locations to list.
+        """
+        grouped: dict[tuple[str, str], list[SimThread]] = {}
+        ended = set(self._exited_ranks())
+        for thread in self.fabric.scheduler.threads:
+            if thread is raised and error is not None:
+                text = f"raised this\n{_format_stack(_error_stack(error, thread), 3)}"
+            elif thread.daemon and ended.isdisjoint(_awaited_ranks(thread)):
+                continue
+            elif thread.ended.done:
+                text = "has ended"
+            elif thread.waits_for is not None:
+                text = f"in {thread.waits_for}\n{_format_thread_stack(thread)}"
+            else:
+                text = f"can continue\n{_format_thread_stack(thread)}"
+            grouped.setdefault((thread.name, text), []).append(thread)
+        lines = []
+        for (name, text), threads in list(grouped.items())[:limit]:
+            ranks = [t.rank for t in threads]
+            verb = "" if not text.startswith("in ") else f"{_pluralize(ranks, 'waits', 'wait')} "
+            if text == "has ended":
+                text = _pluralize(ranks, "has ended", "have ended")
+            lines.append(f"  {format_ranks(ranks)}{f' lane {name}' if name else ''}  {verb}{text}")
+        if len(grouped) > limit:
+            lines.append(f"  ... and {len(grouped) - limit} more places")
+        return "\n".join(lines)
+
+    def _likely_deadlock_cause(self) -> str:
+        """The likely cause of a deadlock."""
+        waiting = self._blocked_threads()
+        pending_group = next((group for t in waiting if (group := _awaited_group(t)) is not None), None)
+        if pending_group is not None:
+            return (
+                f"{format_ranks(pending_group.missing_ranks())} did not call new_group for {format_ranks(pending_group.ranks)}, or made other "
+                "groups before: all ranks must call it for all groups, in the same order"
+            )
+        collectives = [
+            collective
+            for t in waiting
+            if (collective := _awaited_collective(t)) is not None and collective.missing_ranks()
+        ]
+        if collectives:
+            first = min(collectives, key=lambda m: m.sequence)
+            absent, entered = first.missing_ranks(), first.entered_ranks()
+            return (
+                f"{format_ranks(absent)} skipped {first.signature[0]} #{first.sequence} of group {first.group_state.name}, "
+                f"or {_pluralize(absent, 'makes', 'make')} calls in another order; {format_ranks(entered)} "
+                f"{_pluralize(entered, 'waits', 'wait')} in it"
+            )
+        cycle = _find_wait_cycle({t.rank: _awaited_ranks(t) for t in waiting if not t.name})
+        if cycle:
+            chain = " -> ".join(f"rank {rank}" for rank in [*cycle, cycle[0]])
+            return (
+                f"a cycle of waits: {chain}; a blocking send or recv waits for its other end: order the calls so that "
+                "one side sends while the other receives, or use isend/irecv or batch_isend_irecv"
+            )
+        messages = [message for t in waiting if (message := _awaited_message(t)) is not None and not message.matched]
+        if messages:
+            return f"{messages[0].done}: the matching call is never made (check tag, group and peer)"
+        return "each waits for something that no rank will do"
+
+    def _likely_mismatch_cause(self, thread: SimThread) -> str:
+        """Return the likely cause of a collective mismatch, or "" for a point-to-point mismatch."""
+        actual = thread.state.rank.log.ops[-1]
+        channel = self.fabric.channels.get((actual.key[0], actual.peers))
+        collective = (
+            channel.pending_collectives.get(actual.key[2]) if channel is not None and actual.key[1] == "c" else None
+        )
+        if collective is None:
+            return ""
+        this_rank, others, expected = f"rank {thread.rank}", format_ranks(collective.entered_ranks()), collective.ops[0]
+        if actual.kind == expected.kind:
+            mismatch = (
+                describe_mismatch(collective.mismatched_signature, collective.signature)
+                if collective.mismatched_signature
+                else ""
+            )
+            if mismatch:
+                return f"{this_rank} {mismatch}"
+            return (
+                f"{this_rank} passes a tensor of a different size than {others} ({format_size(actual.size)}, not "
+                f"{format_size(expected.size)}): a smaller last batch, or another shape of the model"
+            )
+        history = [(op.kind, op.size) for op in thread.state.rank.log.ops if op.key[:2] == actual.key[:2]][:-1]
+        predicted = _predict_next_calls(history)
+        actual_call, expected_call = (actual.kind, actual.size), (expected.kind, expected.size)
+        if predicted[:1] == [expected_call]:
+            if actual_call in predicted:
+                return f"{this_rank} skipped {expected.kind} #{expected.key[2]}"
+            return f"{this_rank} added {actual.kind} #{actual.key[2]}, which earlier rounds do not have"
+        if predicted[:1] == [actual_call]:
+            verb = "skipped" if expected_call in predicted else "did not make"
+            return f"{others} {verb} {actual.kind} #{actual.key[2]}, which earlier rounds have here"
+        return (
+            f"{this_rank} left out {expected.kind} #{expected.key[2]}, or {others} left out {actual.kind} #{actual.key[2]}, "
+            "for instance in a condition that only some ranks meet"
+        )
+
+    # --- a rank raised ----------------------------------------------------------------------------------------------
+
+    def _format_exception(self, error: BaseException, thread: SimThread) -> str:
+        task_label = f", lane {thread.name}," if thread.name else ""
+        raised = error if isinstance(error, RankProcessError) else RankProcessError.from_exception(error)
+        return f"rank {thread.rank}{task_label} raised {raised}\n{_format_stack(raised.stack, 3)}"
+
+
+_NO_CUDA_MESSAGES = (
+    "not compiled with CUDA",
+    "Found no NVIDIA driver",
+    "not linked with support for cuda",
+    "attribute '_cuda_",
+)
+
+
+def suggest_fix(error: BaseException) -> str:
+    """Return a suggested fix if the script used a feature that cannot be simulated, otherwise ""."""
+    text = _safe_str(error)
+    if any(words in text for words in _NO_CUDA_MESSAGES):
+        return (
+            "  this host has no CUDA\n"
+            "  change:  leave out --no-fake-cuda, and the script has the cluster's GPUs, computed on the CPU"
+        )
+    return unsupported.suggest_workaround(f"{type(error).__name__}: {text}")
+
+
+def _safe_str(error: BaseException) -> str:
+    """Return `str(error)`, or a placeholder if that raises."""
+    try:
+        return str(error)
+    except Exception as fault:
+        return f"(making its text raised {type(fault).__name__})"
+
+
+def format_caller_location() -> str:
+    """Format the innermost frame of user code in the calling thread."""
+    return _format_stack(user_stack(sys._getframe()), 1)
+
+
+def _error_stack(error: BaseException, thread: SimThread) -> Sequence[SourceLocation]:
+    return user_traceback(error) if thread.get_stack is None else thread.get_stack(False)
+
+
+def _format_thread_stack(thread: SimThread, limit: int = 3, *, now: bool = False) -> str:
+    if thread.get_stack is not None:
+        return _format_stack(thread.get_stack(now), limit)
+    return _format_stack(user_stack(sys._current_frames().get(thread.os_thread.ident or 0)), limit)
+
+
+def _format_stack(stack: Sequence[SourceLocation], limit: int) -> str:
+    return "\n".join(f"      {format_source_location(place)}" for place in list(stack)[-limit:])
+
+
+def _current_step(thread: SimThread) -> int | None:
+    step: int | None = thread.state.rank.step
+    return step
+
+
+def _awaited_collective(thread: SimThread) -> PendingCollective | None:
+    owner = getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
+    return owner if isinstance(owner, PendingCollective) else None
+
+
+def _awaited_message(thread: SimThread) -> PendingMessage | None:
+    owner = getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
+    return owner if isinstance(owner, PendingMessage) else None
+
+
+def _awaited_group(thread: SimThread) -> SimulatedGroupState | None:
+    """Return the process group whose creation a thread is waiting for, if any."""
+    owner = getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
+    return owner if isinstance(owner, SimulatedGroupState) else None
+
+
+def _awaited_ranks(thread: SimThread) -> list[int]:
+    """Return the global ranks that a blocked thread is waiting for."""
+    pending_group = _awaited_group(thread)
+    if pending_group is not None:
+        return pending_group.missing_ranks()
+    collective, message = _awaited_collective(thread), _awaited_message(thread)
+    if collective is not None:
+        return collective.missing_ranks()
+    if message is not None and message.peer is not None and not message.matched:
+        return [message.group_state.ranks[message.peer]]
+    return []
+
+
+def _pluralize(ranks: Sequence[int], singular: str, plural: str) -> str:
+    return singular if len(ranks) == 1 else plural
+
+
+def _predict_next_calls(past: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
+    """Return the next period of calls if the history ends in a repeated pattern, otherwise []."""
+    for period in range(1, len(past) // 2 + 1):
+        if past[-period:] == past[-2 * period : -period]:
+            return list(past[-period:])
+    return []
+
+
+def _find_wait_cycle(awaited: dict[int, list[int]]) -> list[int]:
+    """Return a cycle in the wait-for graph of ranks, or [] if none is found."""
+    for start in sorted(awaited):
+        path, rank = [start], start
+        while True:
+            successors = [r for r in awaited.get(rank, []) if r in awaited]
+            if not successors:
+                break
+            rank = successors[0]
+            if rank in path:
+                return path[path.index(rank) :]
+            path.append(rank)
+    return []

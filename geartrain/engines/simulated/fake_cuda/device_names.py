@@ -1,0 +1,174 @@
+"""Translates between the device that scripts see ("cuda:0") and the internal backend device."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, core
+from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
+
+_MAX_DEVICES = 64
+_PLAIN_TENSOR_TYPES = (Tensor, torch.nn.Parameter)
+
+_OriginalDevice = torch.device
+_base: Any = core.TensorBase
+_device_of, _device_index = _base.device.__get__, _base.get_device
+_cuda_devices: list[torch.device] = [_OriginalDevice("cuda", index) for index in range(_MAX_DEVICES)]
+
+
+def to_public_device(device: Any) -> torch.device:
+    """Return the "cuda" device for a fake backend device. Other devices are returned unchanged."""
+    public_device: torch.device = _cuda_devices[device.index or 0] if device.type == BACKEND_NAME else device
+    return public_device
+
+
+class DeviceTranslator:
+    """Patches tensor methods to translate "cuda" to and from the fake backend device.
+
+    Args:
+        relabeler: Changes the device of a tensor.
+        current_device: Returns the index of the current device.
+    """
+
+    def __init__(self, relabeler: DeviceRelabeler, current_device: Callable[[], int]) -> None:
+        self._relabeler, self._current_device = relabeler, current_device
+        self._backend_devices = [_OriginalDevice(BACKEND_NAME, index) for index in range(_MAX_DEVICES)]
+
+    def to_backend_device(self, device: Any) -> Any:
+        """Return the backend device for a "cuda" device. Other values are returned unchanged."""
+        if isinstance(device, str):
+            if not device.startswith("cuda"):
+                return device
+            device = _OriginalDevice(device)
+        if isinstance(device, _OriginalDevice) and device.type == "cuda":
+            return self._backend_devices[self._current_device() if device.index is None else device.index]
+        return device
+
+    def install(self) -> None:
+        """Patch the tensor properties and methods that report or change the device."""
+        tensor: Any = Tensor
+        tensor.device, tensor.is_cuda = property(_public_device), property(_is_cuda)
+        tensor.data = property(_base.data.__get__, self._set_data)
+        tensor.to, tensor.new_tensor = (
+            self._with_device_translation(_base.to),
+            self._with_device_translation(_base.new_tensor),
+        )
+        tensor.cuda, tensor.type = self._make_cuda(), _type
+        tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_base._make_wrapper_subclass))
+        torch.as_tensor = self._with_device_translation(torch.as_tensor)
+        namespace: Any = torch
+        namespace._has_compatible_shallow_copy_type = _can_set_data
+        group, key_of = core._group_tensors_by_device_and_dtype, core._dispatch_key_for_device
+        core._group_tensors_by_device_and_dtype = lambda *args: {
+            (device and to_public_device(device), dtype): tensors for (device, dtype), tensors in group(*args).items()
+        }
+        core._dispatch_key_for_device = lambda device: key_of(BACKEND_NAME if device == "cuda" else device)
+
+    def _with_device_translation(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        to_backend = self.to_backend_device
+
+        @functools.wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if "device" in kwargs:
+                kwargs["device"] = to_backend(kwargs["device"])
+            elif len(args) > 1:
+                args = (args[0], *map(to_backend, args[1:]))
+            return function(*args, **kwargs)
+
+        return wrapper
+
+    def _make_cuda(self) -> Callable[..., Any]:
+        to_backend = self.to_backend_device
+
+        def cuda(
+            self: Tensor, device: Any = None, non_blocking: bool = False, memory_format: Any = torch.preserve_format
+        ) -> Any:
+            resolved = to_backend("cuda" if device is None else device)
+            return _base.to(self, resolved, non_blocking=non_blocking, memory_format=memory_format)
+
+        return cuda
+
+    def _set_data(self, tensor: Tensor, data: Tensor) -> None:
+        """Set `tensor.data`, which may change the device, as `Module.to` does for parameters."""
+        old_index, new_index = _device_index(tensor), _device_index(data)
+        if old_index != new_index and type(tensor) in _PLAIN_TENSOR_TYPES and type(data) in _PLAIN_TENSOR_TYPES:
+            if old_index >= 0:
+                self._relabeler.mark_cpu(tensor)
+            if new_index >= 0:
+                self._relabeler.mark_cuda(tensor, new_index)
+        _base.data.__set__(tensor, data)
+
+
+def _public_device(self: Tensor) -> torch.device:
+    if type(self) in _PLAIN_TENSOR_TYPES:
+        index = _device_index(self)
+        if index >= 0:
+            resolved: torch.device = _cuda_devices[index]
+            return resolved
+    return to_public_device(_device_of(self))
+
+
+def _is_cuda(self: Tensor) -> bool:
+    return _public_device(self).type == "cuda"
+
+
+def _type(self: Tensor, dtype: Any = None, non_blocking: bool = False, **kwargs: Any) -> Any:
+    """Implement `Tensor.type`: return the type name, or convert the tensor if `dtype` is given."""
+    if dtype is None:
+        return str(_base.type(self)).replace(BACKEND_NAME, "cuda")
+    name = dtype if isinstance(dtype, str) else f"{getattr(dtype, '__module__', '')}.{getattr(dtype, '__name__', '')}"
+    if name.startswith("torch.cuda."):
+        return self.cuda().to(_base.type(torch.empty(0), name.replace(".cuda", "")).dtype)
+    return _base.type(self, dtype, non_blocking=non_blocking, **kwargs)
+
+
+def _can_set_data(input: Tensor, from_: Tensor) -> bool:
+    """Return whether `input.data = from_` is allowed. As with CUDA, the devices may differ."""
+    return type(input) in _PLAIN_TENSOR_TYPES and type(from_) in _PLAIN_TENSOR_TYPES and input.layout == from_.layout
+
+
+class _DeviceMeta(type):
+    # Bound to the true class, and no descriptor: `isinstance(x, torch.device)` stays as fast as it was.
+    __instancecheck__ = _OriginalDevice.__instancecheck__
+    __subclasscheck__ = _OriginalDevice.__subclasscheck__
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        return to_public_device(_OriginalDevice(*args, **kwargs))
+
+
+class TorchDevicePatch:
+    """Replaces `torch.device`, since `torch.device(0)` would otherwise name the fake backend.
+
+    The compiler needs the original class, which is restored if a script compiles before it uses a GPU.
+
+    Args:
+        on_early_compile: Also called in that case.
+    """
+
+    def __init__(self, on_early_compile: Callable[[], None]) -> None:
+        self._on_early_compile = on_early_compile
+        self._class = _DeviceMeta("device", (), {"__module__": "torch", "__doc__": _OriginalDevice.__doc__})
+        self._compile = torch.compile
+
+    def install(self) -> None:
+        """Replace `torch.device` until the script calls `torch.compile`."""
+        namespace: Any = torch
+        namespace.device = self._class
+        namespace.compile = self._patched_compile
+
+    @property
+    def _patched_compile(self) -> Callable[..., Any]:
+        @functools.wraps(self._compile)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if not torch.cuda.is_initialized():
+                namespace: Any = torch
+                namespace.device = _OriginalDevice
+                self._on_early_compile()
+            return self._compile(*args, **kwargs)
+
+        return wrapper

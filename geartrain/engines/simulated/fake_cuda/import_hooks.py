@@ -1,0 +1,58 @@
+"""Import hooks that patch rarely used modules only when a script imports them."""
+
+from __future__ import annotations
+
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import sys
+from collections.abc import Callable, Sequence
+from types import ModuleType
+from typing import Any
+
+ModulePatch = Callable[[Any], None]
+
+
+def patch_on_import(patches: dict[str, ModulePatch]) -> None:
+    """Call `patches[name](module)` when each module is imported, or now if it already has been."""
+    for name, patch in patches.items():
+        if name in sys.modules:
+            patch(sys.modules[name])
+    pending = {name: patch for name, patch in patches.items() if name not in sys.modules}
+    if pending:
+        sys.meta_path.insert(0, _PatchingFinder(pending))
+
+
+class _PatchingFinder(importlib.abc.MetaPathFinder):
+    """Import finder that delegates to the other finders and wraps the loaders of modules to patch."""
+
+    def __init__(self, patches: dict[str, ModulePatch]) -> None:
+        self._patches = patches
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        patch = self._patches.pop(name, None)  # so that `find_spec` below does not recurse
+        if patch is None:
+            return None
+        spec = importlib.util.find_spec(name)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _PatchingLoader(spec.loader, patch)
+        return spec
+
+
+class _PatchingLoader(importlib.abc.Loader):
+    """Import loader that delegates to another loader and then patches the module."""
+
+    def __init__(self, loader: Any, patch: ModulePatch) -> None:
+        self._loader, self._patch = loader, patch
+
+    def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
+        module: ModuleType | None = self._loader.create_module(spec)
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        if module.__spec__ is not None:
+            module.__spec__.loader = module.__loader__ = self._loader
+        self._loader.exec_module(module)
+        self._patch(module)

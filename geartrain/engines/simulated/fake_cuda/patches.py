@@ -1,0 +1,140 @@
+"""Monkey patches for the parts of PyTorch's Python code that assume a real GPU."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+
+from geartrain.common.errors import ScriptError
+from geartrain.engines.simulated.fake_cuda import pinned, unsupported
+from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar
+
+
+def reject_cuda_graphs() -> None:
+    """Make the CUDA graph APIs raise, since the fake device cannot capture graphs."""
+    cuda: Any = torch.cuda
+    cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
+    suggestion = "run the model without capturing it"
+    for name in ("CUDAGraph", "graph", "make_graphed_callables"):
+        cuda.__dict__[name] = cuda.graphs.__dict__[name] = unsupported.unsupported_class(
+            name, "captures a CUDA graph", suggestion
+        )
+
+
+def reject_data_parallel() -> None:
+    """Make `torch.nn.DataParallel` raise, since it runs one thread per GPU."""
+    core: Any = torch._C
+    core._broadcast_coalesced = core._scatter = unsupported.unsupported_class(
+        "DataParallel",
+        "spreads a model over several GPUs of one process",
+        "use DistributedDataParallel, a rank for each GPU",
+    )
+
+
+def reject_strided_nested_ops() -> None:
+    """Make operators on strided nested GPU tensors raise. The jagged layout works.
+
+    Their components are created in C++, where they cannot be relabeled. Call this once; the registration is permanent.
+    """
+
+    aten, core = kernel_registrar("aten"), torch._C
+    for name in core._dispatch_get_registrations_for_dispatch_key("NestedTensorCPU"):
+        for key in ("NestedTensorPrivateUse1", "NestedTensorCUDA"):
+            aten.impl(name.removeprefix("aten::"), key, _raise_nested_unsupported, False)
+
+
+def reject_strided_nested_creation() -> None:
+    """Reject creating a strided nested tensor on a GPU, which cannot be intercepted in C++."""
+    core: Any = torch._C
+    nested = core._nested
+    original = nested.nested_tensor
+
+    @functools.wraps(original)
+    def nested_tensor(*args: Any, device: Any = None, **kwargs: Any) -> Any:
+        if device is not None and torch.device(device).type != "cpu":
+            _raise_nested_unsupported()
+        return original(*args, device=device, **kwargs)
+
+    nested.nested_tensor = nested_tensor
+
+
+def _raise_nested_unsupported(*args: Any, **kwargs: Any) -> None:
+    action, suggestion = "has a nested tensor of the old layout on a GPU", "make it with layout=torch.jagged"
+    raise ScriptError(unsupported.unsupported_message(action, suggestion))
+
+
+def disable_multithreaded_backward() -> None:
+    """Run the backward pass in the calling thread, since the fake device has no autograd thread."""
+    graph: Any = torch.autograd.graph
+    autograd: Any = torch.autograd
+    run = graph._engine_run_backward
+
+    @functools.wraps(run)
+    def run_single_threaded(*args: Any, **kwargs: Any) -> Any:
+        with torch.autograd.set_multithreading_enabled(False):
+            return run(*args, **kwargs)
+
+    graph._engine_run_backward = autograd._engine_run_backward = run_single_threaded
+
+
+def force_eager(dynamo: Any) -> None:
+    """Make `torch.compile` run eagerly, since it would otherwise generate GPU kernels."""
+    dynamo.set_stance("force_eager")
+
+
+def disable_dtensor_rng_tracking(dtensor_random: Any) -> None:
+    """Make DTensor sample as it does on the CPU, since per-shard RNG needs a real CUDA generator."""
+    supported = dtensor_random.is_rng_supported_mesh
+    supported.__code__ = (lambda device_mesh: False).__code__  # other modules have imported it by name
+
+
+def patch_ddp(distributed: Any) -> None:
+    """Disable DDP's device timers and provide the pinned memory it needs to find unused parameters."""
+    if not distributed.is_available():
+        return
+    distributed.Logger.set_runtime_stats_and_log = lambda logger: None
+    reducer: Callable[..., Any] = distributed.Reducer
+
+    def reduce(*args: Any, **kwargs: Any) -> Any:
+        pinned.enable_cpp_pinning()
+        return reducer(*args, **kwargs)
+
+    distributed.Reducer = reduce
+
+
+def allow_cpu_synchronize() -> None:
+    """Let `torch.cuda.synchronize` accept "cpu", which PowerSGD's hook passes if CUDA is available."""
+    cuda: Any = torch.cuda
+    synchronize = cuda.synchronize
+
+    @functools.wraps(synchronize)
+    def wait(device: Any = None) -> None:
+        if getattr(device, "type", device) != "cpu":
+            synchronize(device)
+
+    cuda.synchronize = wait
+
+
+def register_torchscript_builtins(names: Iterable[str]) -> None:
+    """Register replaced `torch` functions with TorchScript, which looks builtins up by identity."""
+    table: dict[int, str] | None = torch.jit._builtins._builtin_table
+    if table is not None:  # else it will find the new ones
+        table.update({id(getattr(torch, name)): f"aten::{name}" for name in names})
+
+
+def patch_profiler() -> None:
+    """Let the profiler accept the CUDA activity without a warning. It records no GPU events."""
+    profiler: Any = torch.autograd.profiler
+    activities: Any = profiler.ProfilerActivity
+    profiler._supported_activities = lambda: {activities.CPU, activities.CUDA}
+
+
+def patch_cudnn() -> None:
+    """Report cuDNN as available, but never dispatch to it."""
+    cudnn: Any = torch.backends.cudnn
+    cudnn.is_available = lambda: True
+    cudnn.version = lambda: 91002
+    cudnn.is_acceptable = lambda tensor: False

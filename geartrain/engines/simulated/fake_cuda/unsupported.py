@@ -1,0 +1,51 @@
+"""Error messages and workarounds for features that the fake CUDA device does not support."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Any
+
+from geartrain.common.errors import ScriptError
+from geartrain.common.usercode.stack_frames import innermost_user_location
+
+_CUSTOM_KERNEL_HINTS = (
+    (
+        r"No module named 'flash_attn",
+        "torch.nn.functional.scaled_dot_product_attention computes the same; where the script can be told to use that, "
+        "modules of this name that have only the names it imports are enough",
+    ),
+    (
+        r"No module named 'triton|active drivers",
+        "use PyTorch's own operations, or run Triton's kernels by its interpreter",
+    ),
+    (r"No module named '(apex|transformer_engine|xformers|fused_\w+)", "use the modules of torch.nn and torch.optim"),
+    (r"No module named '(cupy|pycuda|numba\.cuda|bitsandbytes)", "use PyTorch's own operations"),
+    (r"CUDA_HOME|nvcc|\.cu\b", "use PyTorch's own operations instead of kernels in CUDA"),
+)
+"""Pairs of (error pattern, workaround) for libraries whose kernels need a real GPU."""
+
+
+def suggest_workaround(message: str) -> str:
+    """Return a workaround if the error message shows that a real GPU is needed, otherwise ""."""
+    for pattern, suggestion in _CUSTOM_KERNEL_HINTS:
+        if re.search(pattern, message):
+            return f"  it uses custom kernels, which need a real GPU\n  change:  {suggestion}"
+    return ""
+
+
+def unsupported_class(name: str, action: str, suggestion: str) -> type:
+    """Return a class that raises when instantiated but can still be used in annotations."""
+
+    def raise_unsupported(cls: type, *args: Any, **kwargs: Any) -> None:
+        raise ScriptError(unsupported_message(action, suggestion))
+
+    return type(name, (), {"__new__": raise_unsupported})
+
+
+def unsupported_message(action: str, suggestion: str) -> str:
+    """Format the error for an unsupported `action`, with its source location and a suggestion."""
+    return (
+        f"the script {action}, which needs a real GPU\n      {innermost_user_location(sys._getframe(1))}\n"
+        f"  change:  {suggestion}; or run it where there is a GPU"
+    )

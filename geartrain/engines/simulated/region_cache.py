@@ -1,0 +1,117 @@
+"""Records the operators of a code region that repeats every step, and replays their cost.
+
+For small models, intercepting an operator in Python takes longer than running it. A region declared with
+`accounting.repeats` is trusted, with one check. If the rank calls into the simulator or charges time explicitly inside
+it (except under `accounting.apart`), the region is always timed operator by operator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import TYPE_CHECKING
+
+from geartrain.perf.capture import accounting
+from geartrain.perf.capture.accounting import OpCostSequence
+
+if TYPE_CHECKING:
+    from geartrain.engines.simulated.compute import OpTimingMode
+
+RegionRecording = tuple[OpCostSequence, ...]
+"""Operator costs of a region, split into segments at each `accounting.apart` block."""
+
+MAX_REGIONS = 256
+"""Maximum number of cached regions per rank (heuristic), since batch shapes may keep changing."""
+
+
+class RecordedRegionCache:
+    """Caches the recorded code regions of one simulated thread.
+
+    Args:
+        mode: The dispatch mode that intercepts the thread's operators.
+    """
+
+    def __init__(self, mode: OpTimingMode) -> None:
+        self._mode = mode
+        self._records: dict[Hashable, RegionRecording | None] = {}
+        self.active_region: accounting.RepeatedRegion | None = None
+
+    def begin_region(self, key: Hashable) -> CachedRegionBase | None:
+        """Return a context that records or replays a region, or None if it is nested or not cacheable."""
+        if self.active_region is not None or self._mode.suspended:
+            return None
+        if key in self._records:
+            record = self._records[key]
+            return None if record is None else _ReplayedRegion(self._mode, self, record)
+        return _RecordingRegion(self._mode, self, key) if len(self._records) < MAX_REGIONS else None
+
+    def store(self, key: Hashable, record: RegionRecording | None) -> None:
+        """Cache the recording of a region. None marks the region as not replayable."""
+        self._records[key] = record
+
+
+class CachedRegionBase:
+    """Base class for context managers that record or replay a repeated code region."""
+
+    def __init__(self, mode: OpTimingMode, cache: RecordedRegionCache) -> None:
+        self._mode, self._cache = mode, cache
+
+    def __enter__(self) -> None:
+        self.resume()
+
+    def __exit__(self, *error: object) -> None:
+        self.suspend()
+        if error[0] is None:
+            self.end()
+
+    def suspend(self) -> None:
+        """End the current segment, at an excluded block or at the end of the region."""
+        self._cache.active_region = None
+
+    def resume(self) -> None:
+        """Start a segment of the region."""
+        self._cache.active_region = self
+
+    def end(self) -> None:
+        """Finish a region that exited without an error."""
+
+
+class _RecordingRegion(CachedRegionBase):
+    """A code region on its first execution, whose operators are being recorded."""
+
+    def __init__(self, mode: OpTimingMode, cache: RecordedRegionCache, key: Hashable) -> None:
+        super().__init__(mode, cache)
+        self._key, self._segments, self._replayable = key, list[OpCostSequence](), True
+
+    def resume(self) -> None:
+        super().resume()
+        self._calls, self._mode.recorded_ops = self._mode.calls(), []
+
+    def suspend(self) -> None:
+        super().suspend()
+        recorded_ops, self._mode.recorded_ops = self._mode.recorded_ops, None
+        assert recorded_ops is not None, "the segment began with an empty list"
+        self._replayable &= self._mode.calls() == self._calls
+        self._segments.append(OpCostSequence(tuple(recorded_ops)))
+
+    def end(self) -> None:
+        self._cache.store(self._key, tuple(self._segments) if self._replayable else None)
+
+
+class _ReplayedRegion(CachedRegionBase):
+    """A code region whose time is charged from an earlier recording."""
+
+    def __init__(self, mode: OpTimingMode, cache: RecordedRegionCache, record: RegionRecording) -> None:
+        super().__init__(mode, cache)
+        self._segments = iter(record)
+
+    def resume(self) -> None:
+        super().resume()
+        self._mode.hide()
+
+    def suspend(self) -> None:
+        super().suspend()
+        self._mode.show()
+        self._mode.charge_all(next(self._segments))
+
+    def end(self) -> None:
+        assert next(self._segments, None) is None, "a repeated region was shorter than its recording"

@@ -1,0 +1,60 @@
+"""Reproduces the argument checks and errors of the gloo and NCCL backends."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.nn import Buffer, Parameter
+
+from geartrain.common.torch_compat import CollectiveCall
+
+
+def device_types(backend: str) -> list[torch.device]:
+    """Return the devices that a backend such as "gloo" or "cpu:gloo,cuda:nccl" supports."""
+    if ":" in backend:
+        return [torch.device(part.split(":")[0]) for part in backend.split(",")]
+    return [torch.device("cuda" if backend == "nccl" else "cpu")]
+
+
+def check_devices(tensors: Sequence[Tensor], backend: str) -> None:
+    """Raise PyTorch's `RuntimeError` if an NCCL-only group is given a non-CUDA tensor."""
+    for tensor in tensors:
+        if backend == "nccl" and not tensor.is_cuda:
+            raise RuntimeError(
+                f"No backend type associated with device type {tensor.device.type}\nNCCL takes tensors of GPUs only: "
+                'move this one there, or ask for both backends: init_process_group("cpu:gloo,cuda:nccl")'
+            )
+
+
+def check_call(call: CollectiveCall, backend: str) -> None:
+    """Raise the backend's error if it does not support this collective call."""
+    for item in call.items:
+        for tensor in (*item.inputs, *item.outputs):
+            check_tensor(call.kind, tensor)
+        if call.kind == "all_gather" and "nccl" not in backend:
+            _check_equal_sizes(item.inputs[0], item.outputs)
+
+
+def check_tensor(kind: str, tensor: Tensor) -> None:
+    """Raise `NotImplementedError`, as PyTorch does, if a communication call is given a DTensor."""
+    if type(tensor) not in (Tensor, Parameter) and not isinstance(tensor, Buffer) and is_dtensor_like(tensor):
+        raise NotImplementedError(
+            f"{kind} was given a {type(tensor).__name__}, of which each rank holds a part, and has no sharding "
+            "strategy for it; give its part of this rank (`to_local()`), or use `redistribute` or `full_tensor`"
+        )
+
+
+def is_dtensor_like(tensor: Tensor) -> bool:
+    """Return whether `tensor` wraps a local shard, as a DTensor does."""
+    return hasattr(tensor, "to_local")
+
+
+def _check_equal_sizes(input_tensor: Tensor, outputs: Sequence[Tensor]) -> None:
+    for position, output in enumerate(outputs):
+        if output.numel() != input_tensor.numel():
+            raise RuntimeError(
+                f"all_gather: gloo takes tensors of one size only, and output {position} has {output.numel()} elements, "
+                f"the input {input_tensor.numel()}; NCCL takes uneven ones: ask for it, or pad them to one size"
+            )

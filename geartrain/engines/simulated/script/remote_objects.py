@@ -1,0 +1,117 @@
+"""Simulator objects that a rank process calls remotely: queues, control logs, datagrams and its log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedQueue
+from geartrain.engines.simulated.control_log import SimulatedControlLog
+from geartrain.engines.simulated.datagrams import SimulatedDatagrams
+from geartrain.engines.simulated.fabric import Fabric, RankState
+from geartrain.perf.trace.log import RankLog, Span, StepMark
+from geartrain.training.core.datagrams import Packets
+
+
+class RemoteObjectTable:
+    """The remote objects of one rank, keyed by IDs that the rank assigns.
+
+    Args:
+        fabric: Shared simulation state.
+        state: The rank's simulation state.
+    """
+
+    def __init__(self, fabric: Fabric, state: RankState) -> None:
+        notifier = ReadyNotifier(fabric)
+        self._objects: dict[int, Any] = {}
+        self._factories: dict[str, Callable[..., Any]] = {
+            "changes": lambda: RemoteNotifier(notifier),
+            "queue": lambda: SimulatedQueue(notifier),
+            "ledger": lambda name: SimulatedControlLog(fabric, name),
+            "packets": lambda name: RemoteDatagramEndpoint(SimulatedDatagrams(fabric, name, state.rank)),
+            "log": lambda: RemoteRankLog(fabric, state),
+        }
+
+    def create(self, object_id: int, kind: str, arguments: Sequence[Any]) -> None:
+        """Create an object of the given kind under `object_id`."""
+        self._objects[object_id] = self._factories[kind](*arguments)
+
+    def call(self, object_id: int, method: str, arguments: Sequence[Any]) -> Any:
+        """Call a method of an object in the calling simulated thread."""
+        return getattr(self._objects[object_id], method)(*arguments)
+
+
+class RemoteNotifier:
+    """Remote interface to `ReadyNotifier`.
+
+    A waiter passes the version it last saw, because other threads may run between its calls.
+    """
+
+    def __init__(self, notifier: ReadyNotifier) -> None:
+        self._notifier = notifier
+
+    def version(self) -> int:
+        """Return the number of notifications so far."""
+        self._notifier.scheduler.sync()
+        return self._notifier.count
+
+    def notify(self) -> None:
+        self._notifier.scheduler.sync()
+        self._notifier.notify()
+
+    def wait(self, seen_version: int, deadline: float | None) -> bool:
+        """Block until a notification after `seen_version`. Return False if `deadline` passes first."""
+        return self._notifier.count != seen_version or self._notifier.wait(deadline, "any of several")
+
+
+class RemoteDatagramEndpoint:
+    """Remote interface to `Datagrams`, with `operation` split into `begin` and `end` calls."""
+
+    def __init__(self, datagrams: SimulatedDatagrams) -> None:
+        self._datagrams = datagrams
+        self._operation: AbstractContextManager[None] | None = None
+
+    def send(self, targets: Sequence[int], packets: Packets) -> None:
+        self._datagrams.send(targets, packets)
+
+    def receive(self, deadline: float | None, preferred_count: int) -> list[Packets]:
+        return self._datagrams.receive(deadline, preferred_count)
+
+    def begin(self, kind: str, size: int, ranks: Sequence[int]) -> None:
+        self._operation = self._datagrams.operation(kind, size, ranks)
+        self._operation.__enter__()
+
+    def end(self) -> None:
+        assert self._operation is not None, "an operation ends that has begun"
+        self._operation.__exit__(None, None, None)
+
+
+class RemoteRankLog:
+    """Remote interface for writing and reading a rank's log."""
+
+    def __init__(self, fabric: Fabric, state: RankState) -> None:
+        self._fabric, self._state = fabric, state
+
+    def span(self, span: Span) -> None:
+        self._state.log.spans.append(span)
+
+    def count(self, name: str, value: float) -> None:
+        counts = self._state.log.counts
+        counts[name] = counts.get(name, 0.0) + value
+
+    def begin_step(self, step: int, values: dict[str, Any]) -> None:
+        self._state.step = step
+        self._state.log.steps.append(StepMark(step, self._fabric.scheduler.current_thread().now, values=values))
+
+    def end_step(self, values: dict[str, Any]) -> None:
+        mark = self._state.log.steps[-1]
+        mark.end = self._fabric.scheduler.current_thread().now
+        mark.values.update(values)
+
+    def get_log(self) -> RankLog:
+        return self._state.log
+
+    def link_bytes(self) -> dict[str, float]:
+        """See `ControlPlane.link_bytes`."""
+        return self._fabric.link_bytes()

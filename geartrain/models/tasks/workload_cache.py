@@ -1,0 +1,27 @@
+"""On-disk caching of task workloads, so that not every process has to trace them."""
+
+from __future__ import annotations
+
+from geartrain.models.tasks import TASKS
+from geartrain.models.trace_cache import cached_workload
+from geartrain.perf.workload.spec import Workload
+from geartrain.training.core.worker import Task
+
+
+def cached_task_workload(task: Task, seed: int = 0) -> Workload:
+    """Return `task_workload(task, seed)`, from the disk cache if possible.
+
+    Only built-in tasks are cached, since others may depend on unknown files. Their workloads do not depend on the seed.
+    Even fast traces are cached, because tracing imports modules that take as long to load as PyTorch.
+    """
+
+    def trace() -> Workload:
+        from geartrain.models.tracing.tracer import task_workload
+
+        return task_workload(task, seed)
+
+    return (
+        cached_workload(f"task {task.name} {vars(task)}", trace, min_seconds=0.0)
+        if type(task) in TASKS.values()
+        else trace()
+    )

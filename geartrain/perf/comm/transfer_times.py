@@ -1,0 +1,355 @@
+"""Times of concurrent messages and of backend collectives on the links of a cluster.
+
+Messages that start together take the maximum, over messages, of the route's delay plus `bytes / bandwidth` of its
+busiest link. This is exact if all share the same busiest link or none contend.
+
+A collective takes `fixed` seconds followed by one flow over all its links. The simulator and the analytical models use
+the same `PlacedCollective`. For channels (`geartrain.perf.comm.channels`) with n messages on the critical path, k
+segments, `busy` seconds on the busiest link and a send overhead o:
+
+    fixed = launch + path delays + (n - 1) busy / k + (k - 1) o      with a fill phase, for the best allowed k
+    fixed = launch + path delays + max(0, k - n) o                   for a ring, plus the overhead of each step
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import Switched
+from geartrain.perf.comm.channels import CHANNEL_ALGORITHMS, CHANNEL_SEGMENT_SIZE, ChannelPattern, build_channel_pattern
+from geartrain.perf.comm.collectives import plan_collective
+from geartrain.perf.step_cost import Traffic
+
+TransferSpec = tuple[int, int, int]
+"""A transfer as `(sender, receiver, bytes)`."""
+
+
+def transfer_time(placement: Placement, flows: Iterable[TransferSpec]) -> float:
+    """Return the seconds until concurrent messages have all arrived. Empty messages are skipped."""
+    load: dict[int, int] = defaultdict(int)
+    routes = []
+    for source, target, nbytes in flows:
+        if nbytes:
+            route = placement.route(source, target)
+            routes.append(route)
+            for link in route.links:
+                load[link] += nbytes
+    busy = {link: nbytes / placement.links[link].capacity for link, nbytes in load.items()}.__getitem__
+    return max((route.delay + max(map(busy, route.links), default=0.0) for route in routes), default=0.0)
+
+
+def arrival_times(placement: Placement, departures: Iterable[tuple[float, Sequence[TransferSpec]]]) -> list[float]:
+    """Return the arrival times, in seconds, of groups of messages sent at different times.
+
+    Each link serves the groups in order. Messages of one group share the link.
+
+    Args:
+        departures: `(start time, messages)` of each group, in sending order.
+
+    Returns:
+        For each group, the arrival time of its last message.
+    """
+    free_at: dict[int, float] = defaultdict(float)
+    times = []
+    for start, flows in departures:
+        load: dict[int, int] = defaultdict(int)
+        delay = 0.0
+        for source, target, nbytes in flows:
+            if nbytes:
+                route = placement.route(source, target)
+                delay = max(delay, route.delay)
+                for link in route.links:
+                    load[link] += nbytes
+        for link, nbytes in load.items():
+            free_at[link] = max(free_at[link], start) + nbytes / placement.links[link].capacity
+        times.append(max((free_at[link] for link in load), default=start) + delay)
+    return times
+
+
+@dataclass(frozen=True, slots=True)
+class PlacedCollective:
+    """A backend collective mapped onto the links of a cluster.
+
+    Attributes:
+        algorithm: Algorithm name, e.g. "ring".
+        fixed: Seconds during which the busiest link is idle.
+        busy: Seconds of transmission on the busiest link without competing traffic.
+        loads: Bytes per link index.
+        sent: `(bytes, messages)` sent by each rank.
+    """
+
+    algorithm: str
+    fixed: float
+    busy: float
+    loads: dict[int, int]
+    sent: tuple[tuple[int, int], ...]
+
+
+def place_collective(
+    placement: Placement,
+    kind: str,
+    ranks: Sequence[int],
+    nbytes: int,
+    *,
+    element_size: int = 1,
+    root: int = 0,
+    algorithm: str | None = None,
+) -> PlacedCollective:
+    """Map a backend collective among `ranks` onto the cluster's links.
+
+    Args:
+        placement: Placement of the ranks. Its cluster determines the backend's algorithms.
+        kind, nbytes, element_size, root: See `geartrain.perf.comm.collectives`.
+        algorithm: Overrides the cluster's algorithm, in which case measured curves are ignored.
+    """
+    library = placement.cluster.collectives
+    chosen = algorithm or library.algorithm(kind) or _default_algorithm(placement, kind)
+    if chosen is None or chosen not in CHANNEL_ALGORITHMS.get(kind, {}):
+        cost = _place_plan(placement, kind, chosen, ranks, nbytes, element_size, root)
+    elif len(ranks) == 1:
+        cost = PlacedCollective(chosen, 0.0, 0.0, {}, ((0, 0),))
+    else:
+        cost = _place_channels(placement, kind, chosen, ranks, nbytes, element_size, root)
+    if algorithm is not None:
+        return cost
+    return replace(cost, fixed=fixed_seconds(placement, kind, len(ranks), nbytes, cost.fixed, cost.busy))
+
+
+def _default_algorithm(placement: Placement, kind: str) -> str | None:
+    """Return the multi-channel algorithm if nodes have several NICs, or None to select by size."""
+    topology = placement.cluster.topology
+    has_multiple_nics = isinstance(topology, Switched) and (topology.nics or 1) > 1
+    return next(iter(CHANNEL_ALGORITHMS[kind])) if has_multiple_nics and kind in CHANNEL_ALGORITHMS else None
+
+
+def _place_plan(
+    placement: Placement,
+    kind: str,
+    algorithm: str | None,
+    ranks: Sequence[int],
+    nbytes: int,
+    element_size: int,
+    root: int,
+) -> PlacedCollective:
+    plan = plan_collective(kind, len(ranks), nbytes, element_size=element_size, root=root, algorithm=algorithm)
+    pairs = [(ranks[source], ranks[target]) for source, target, _ in plan.traffic()]
+    alpha = max((placement.route(*pair).delay for pair in pairs), default=0.0)
+    bandwidth = min((placement.bandwidth(*pair) for pair in pairs), default=math.inf)
+    loads = plan.link_bytes(lambda source, target: placement.route(ranks[source], ranks[target]).links)
+    fixed = max(0.0, plan.fixed_time(alpha, bandwidth)) + _launch_overhead(placement, ranks)
+    return PlacedCollective(
+        plan.algorithm,
+        fixed,
+        _busiest_link_seconds(placement, loads),
+        loads,
+        tuple(zip(plan.sent, plan.messages, strict=True)),
+    )
+
+
+def _place_channels(
+    placement: Placement, kind: str, algorithm: str, ranks: Sequence[int], nbytes: int, element_size: int, root: int
+) -> PlacedCollective:
+    cache_key = ("channels", kind, algorithm, tuple(ranks), root)
+    if cache_key not in placement.cache:
+        pattern = build_channel_pattern(kind, algorithm, tuple([placement.node(rank) for rank in ranks]), root)
+        placement.cache[cache_key] = _RoutedChannels.from_pattern(placement, ranks, pattern)
+    routed: _RoutedChannels = placement.cache[cache_key]
+    pattern, library = routed.pattern, placement.cluster.collectives
+    sizes = pattern.numels(nbytes // element_size) * element_size
+    carried = np.bincount(routed.links, sizes[routed.messages], minlength=len(placement.links))
+    loads = {int(link): int(carried[link]) for link in np.flatnonzero(carried)}
+    sent = np.bincount(pattern.sources, sizes, minlength=len(ranks)).astype(np.int64).tolist()
+    busy = _busiest_link_seconds(placement, loads)
+    steps = (
+        (pattern.intra_node_hops + pattern.inter_node_hops) * (library.step_overhead or 0.0)
+        if algorithm == "rings" and pattern.inter_node_hops
+        else 0.0
+    )
+    stream = pattern.busiest_rank_factor * int(sizes.max())
+    segmentation = _segmentation_overhead(
+        pattern, busy, routed.send_overhead, max(1.0, stream / (library.segment_size or CHANNEL_SEGMENT_SIZE))
+    )
+    fixed = _launch_overhead(placement, ranks) + routed.path_delay + steps + segmentation
+    return PlacedCollective(algorithm, fixed, busy, loads, tuple(zip(sent, routed.counts, strict=True)))
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class _RoutedChannels:
+    """A size-independent channel pattern routed over the links of a cluster.
+
+    Attributes:
+        links, messages: Parallel arrays of link and message indices, with one entry per hop.
+        counts: Number of messages sent by each rank.
+        path_delay: Total delay of the messages on the critical path.
+        send_overhead: Seconds to send a message; the inter-node value if there are several nodes.
+    """
+
+    pattern: ChannelPattern
+    links: NDArray[np.int64]
+    messages: NDArray[np.int64]
+    counts: tuple[int, ...]
+    path_delay: float
+    send_overhead: float
+
+    @classmethod
+    def from_pattern(cls, placement: Placement, ranks: Sequence[int], pattern: ChannelPattern) -> _RoutedChannels:
+        routes = [
+            placement.route(ranks[source], ranks[target])
+            for source, target in zip(pattern.sources.tolist(), pattern.targets.tolist(), strict=True)
+        ]
+        nodes = np.array([placement.node(rank) for rank in ranks])
+        inter_node = (nodes[pattern.sources] != nodes[pattern.targets]).tolist()
+        delay, send_overhead = [0.0, 0.0], [0.0, 0.0]
+        for route, crosses_nodes in zip(routes, inter_node, strict=True):
+            delay[crosses_nodes], send_overhead[crosses_nodes] = (
+                max(delay[crosses_nodes], route.delay),
+                max(send_overhead[crosses_nodes], route.send_overhead),
+            )
+        return cls(
+            pattern,
+            np.array([link for route in routes for link in route.links], dtype=np.int64),
+            np.repeat(np.arange(len(routes)), [len(route.links) for route in routes]),
+            tuple((np.bincount(pattern.sources, minlength=len(ranks)) * pattern.repeats).tolist()),
+            pattern.intra_node_hops * delay[False] + pattern.inter_node_hops * delay[True],
+            send_overhead[pattern.inter_node_hops > 0],
+        )
+
+
+def _segmentation_overhead(pattern: ChannelPattern, busy: float, send_overhead: float, min_segments: float) -> float:
+    """Return the seconds that a channel loses by sending its data in at least `min_segments` segments."""
+    path = pattern.inter_node_hops + pattern.intra_node_hops
+    if not pattern.has_fill_phase:
+        return max(0.0, min_segments - path) * send_overhead
+    if not send_overhead:
+        return 0.0  # segments can be arbitrarily small
+    num_segments = max(min_segments, math.sqrt((path - 1) * busy / send_overhead))
+    return (path - 1) * busy / num_segments + (num_segments - 1) * send_overhead
+
+
+def _launch_overhead(placement: Placement, ranks: Sequence[int]) -> float:
+    return (placement.cluster.collectives.launch_overhead or 0.0) if len(ranks) > 1 else 0.0
+
+
+def _busiest_link_seconds(placement: Placement, loads: dict[int, int]) -> float:
+    return max((nbytes / placement.links[link].capacity for link, nbytes in loads.items()), default=0.0)
+
+
+def native_collective_cost(
+    placement: Placement, kind: str, nbytes: int, element_size: int = 1, ranks: Sequence[int] | None = None
+) -> tuple[float, tuple[Traffic, ...]]:
+    """Return the seconds and per-rank traffic of a collective under the backend's algorithm.
+
+    Args:
+        placement: Placement of the ranks. Its cluster determines the backend's algorithms.
+        kind, nbytes, element_size: See `geartrain.perf.comm.collectives`.
+        ranks: Participating ranks. Defaults to all workers.
+    """
+    members = tuple(range(placement.num_workers) if ranks is None else ranks)
+    if len(members) == 1:
+        return 0.0, (Traffic(),)
+    cache_key = ("native collective", kind, nbytes, element_size, members)
+    if cache_key not in placement.cache:
+        seconds, sent = _homogeneous_cost(placement, kind, members, nbytes, element_size) or _general_cost(
+            placement, kind, members, nbytes, element_size
+        )
+        kinds = {entry: Traffic(nbytes=entry[0], messages=entry[1]) for entry in set(sent)}  # few distinct values
+        placement.cache[cache_key] = (seconds, tuple(kinds[entry] for entry in sent))
+    cost: tuple[float, tuple[Traffic, ...]] = placement.cache[cache_key]
+    return cost
+
+
+_TimeAndTraffic = tuple[float, Sequence[tuple[int, int]]]
+"""Seconds, and the bytes and messages that each rank sends."""
+
+
+def _general_cost(
+    placement: Placement, kind: str, ranks: Sequence[int], nbytes: int, element_size: int
+) -> _TimeAndTraffic:
+    collective = place_collective(placement, kind, ranks, nbytes, element_size=element_size)
+    return collective.fixed + collective.busy, collective.sent
+
+
+def _homogeneous_cost(
+    placement: Placement, kind: str, ranks: Sequence[int], nbytes: int, element_size: int
+) -> _TimeAndTraffic | None:
+    """Return the cost if all routes are equivalent, else None. Handles 100,000 ranks in seconds."""
+    algorithm = placement.cluster.collectives.algorithm(kind)
+    if (
+        not placement.homogeneous
+        or max(ranks) >= placement.num_workers
+        or algorithm in CHANNEL_ALGORITHMS.get(kind, {})
+    ):
+        return None
+    plan = plan_collective(kind, len(ranks), nbytes, element_size=element_size, algorithm=algorithm)
+    route = placement.route(ranks[0], ranks[1])
+    up, down = (placement.links[link].capacity for link in route.links)
+    busy = max(max(plan.sent) / up, max(plan.received) / down)
+    planned = max(0.0, plan.fixed_time(route.delay, min(up, down))) + _launch_overhead(placement, ranks)
+    sent = list(zip(plan.sent, plan.messages, strict=True))
+    return fixed_seconds(placement, kind, len(ranks), nbytes, planned, busy) + busy, sent
+
+
+def concurrent_collectives_time(
+    placement: Placement, kind: str, nbytes: int, groups: Iterable[Sequence[int]], element_size: int = 1
+) -> float:
+    """Return the seconds until several groups finish the same collective while sharing links.
+
+    This is exact if the groups load their busiest links equally. Otherwise, less contended groups finish earlier.
+
+    Args:
+        groups: Ranks of each group.
+        kind, nbytes, element_size: Each group's collective; see `geartrain.perf.comm.collectives`.
+    """
+    collectives = [
+        place_collective(placement, kind, tuple(ranks), nbytes, element_size=element_size) for ranks in groups
+    ]
+    loads: dict[int, int] = defaultdict(int)
+    for collective in collectives:
+        for link, load in collective.loads.items():
+            loads[link] += load
+    return max((collective.fixed for collective in collectives), default=0.0) + _busiest_link_seconds(placement, loads)
+
+
+def concurrent_collectives_cost(
+    placement: Placement, kind: str, nbytes: Sequence[int], groups: Sequence[Sequence[int]], element_size: int = 1
+) -> tuple[float, Sequence[Traffic]]:
+    """Return the seconds and per-rank traffic of a collective that several groups run concurrently.
+
+    Args:
+        nbytes: Size of each group's collective; see `geartrain.perf.comm.collectives`.
+        groups: Ranks of each group. All groups have the same size.
+    """
+    cache_key = ("native groups", kind, tuple(nbytes), element_size, len(groups[0]), groups[0][0], groups[0][-1])
+    if cache_key not in placement.cache:
+        sent, seconds = [Traffic()] * placement.num_ranks, 0.0
+        for group_bytes, group in zip(nbytes, groups, strict=True):
+            uncontended, traffic = native_collective_cost(placement, kind, group_bytes, element_size, tuple(group))
+            seconds = max(seconds, uncontended)
+            for rank, rank_traffic in zip(group, traffic, strict=True):
+                sent[rank] = rank_traffic
+        if len(groups) > 1:
+            seconds = concurrent_collectives_time(placement, kind, max(nbytes), groups, element_size)
+        placement.cache[cache_key] = seconds, tuple(sent)
+    cost: tuple[float, Sequence[Traffic]] = placement.cache[cache_key]
+    return cost
+
+
+def fixed_seconds(placement: Placement, kind: str, num_ranks: int, nbytes: int, planned: float, busy: float) -> float:
+    """Return the seconds of a collective during which its busiest link is idle.
+
+    A measured curve, if any, sets the total time. The link's busy time stays the same, so competing traffic is still
+    slowed.
+
+    Args:
+        planned: Idle seconds according to the algorithm's model.
+        busy: Seconds of transmission on the busiest link.
+    """
+    curve = placement.curve(kind, num_ranks)
+    return max(0.0, planned if curve is None else curve.seconds(nbytes) - busy)

@@ -1,0 +1,76 @@
+"""Cost of offloading parameters and the optimizer step to the host.
+
+    copy     bytes / link_bandwidth                     per device and direction
+    update   bytes / (optimizer_bandwidth / workers)    the workers of a node share its CPUs
+
+The update of n bytes of parameters reads them, their gradients and the optimizer's state, and writes all but the
+gradients: (3 + 2 state) n, where `state` counts copies of the parameters (SGD with momentum 1, Adam 2).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import Host
+from geartrain.perf.compute.compute import OpCost
+
+HOST_COPY_OP, HOST_UPDATE_OP = "copy between device and host", "update on the host"
+
+_OPTIMIZER_BANDWIDTH = 11e9
+
+DEFAULT_HOST = Host(
+    link_bandwidth=12e9,
+    optimizer_bandwidth=_OPTIMIZER_BANDWIDTH,
+    source="""
+default: link: about what PCIe 3.0 x16 leaves of 15.75 GB/s; update: fitted, as a step of LLaMA 7B on 8 A800 takes \
+16.8 s more when two Intel 8358 update its 6.7 billion parameters (DeepSpeed; gist chenyaofo/d4cd6a20)""",
+)
+"""The host assumed if the cluster does not describe one."""
+
+
+@dataclass(frozen=True)
+class HostShare:
+    """One worker's share of its host's bandwidth and memory.
+
+    Attributes:
+        link_bandwidth: Host-device bytes per second, or None if no copy is needed.
+        optimizer_bandwidth: Memory bytes per second during the optimizer step.
+        memory: Capacity in bytes, or None if unknown.
+    """
+
+    link_bandwidth: float | None
+    optimizer_bandwidth: float
+    memory: int | None
+
+    def seconds(self, op_cost: OpCost) -> float | None:
+        """Return the time of a host copy or host update, or None for any other operator."""
+        if op_cost.name == HOST_COPY_OP:
+            return op_cost.nbytes / self.link_bandwidth if self.link_bandwidth else 0.0
+        return op_cost.nbytes / self.optimizer_bandwidth if op_cost.name == HOST_UPDATE_OP else None
+
+
+def host_share(placement: Placement, rank: int) -> HostShare:
+    """Return a rank's share of its host, divided equally among the node's workers."""
+    host = placement.host(rank) or DEFAULT_HOST
+    workers = max(1, placement.nodes[: placement.num_workers].count(placement.node(rank)))
+    bandwidth = (
+        (host.optimizer_bandwidth or _OPTIMIZER_BANDWIDTH) / workers
+        if host.link_bandwidth
+        else placement.device(rank).memory_bandwidth
+    )
+    return HostShare(host.link_bandwidth, bandwidth, host.memory and host.memory // workers)
+
+
+def host_copy_cost(nbytes: int) -> OpCost:
+    """Return the cost of copying `nbytes` bytes between a device and its host."""
+    return OpCost(HOST_COPY_OP, flop=0.0, nbytes=nbytes)
+
+
+def host_update_cost(nbytes: float, state: float) -> OpCost:
+    """Return the cost of an optimizer step on the host for `nbytes` bytes of parameters.
+
+    Args:
+        state: Optimizer state bytes per parameter byte.
+    """
+    return OpCost(HOST_UPDATE_OP, flop=0.0, nbytes=nbytes * (3 + 2 * state))

@@ -1,0 +1,400 @@
+"""Workload transformations for precision and activation checkpointing, without retracing.
+
+with_dtype(w, "bf16")                         16-bit parameters, gradients and compute
+with_dtype(w, "bf16_mixed")                   16-bit compute, with fp32 master weights and gradients
+with_dtype(w, "tf32")                         fp32, with matmuls at the tf32 rate
+with_activation_checkpointing(w, "blocks")    each block saves its input and recomputes its forward pass
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.perf.workload.spec import BatchLine, Block, Kernel, Layer, PeakMemory, StepMemory, Workload
+
+DTYPES = ("fp32", "tf32", "bf16", "fp16", "bf16_mixed")
+CHECKPOINTING_MODES = ("none", "blocks", "all")
+
+_TORCH_NAMES = {"bf16": "bfloat16", "fp16": "float16"}
+_MATMUL_OPS = re.compile(r"\b(mm|addmm|bmm|baddbmm|_addmm_activation|convolution|convolution_backward)\b")
+_ELEMENT_SIZES = {"float64": 8, "int64": 8, "float32": 4, "int32": 4, "bfloat16": 2, "float16": 2}
+"""Bytes per element. Unlisted dtypes (bool, int8) take one byte."""
+
+
+def with_dtype(workload: Workload, dtype: str) -> Workload:
+    """Convert a workload traced in fp32 to another dtype.
+
+    For 16-bit dtypes all saved activations are halved, including masks and indices. Tracing in the target dtype, as
+    `get_workload` does, avoids this approximation.
+
+    Args:
+        workload: Workload in fp32.
+        dtype: "fp32", "tf32", "bf16", "fp16" or "bf16_mixed".
+
+    Raises:
+        UnknownName: If `dtype` is not supported.
+        ConfigurationError: If the workload is not in fp32.
+    """
+    if dtype not in DTYPES:
+        raise UnknownNameError("data type of a workload", dtype, DTYPES)
+    if workload.dtype != "fp32":
+        raise ConfigurationError(f"{workload.name} is in {workload.dtype} already; only one in fp32 can become {dtype}")
+    match dtype:
+        case "fp32":
+            return workload
+        case "tf32":
+            layers = tuple(_map_kernels(layer, _matmul_to_tf32) for layer in workload.layers)
+            return replace(workload, layers=layers, dtype="tf32", gradient_dtype="fp32")
+        case "bf16_mixed":
+            return with_master_weights(_to_half_precision(workload, "bf16"))
+    return _to_half_precision(workload, dtype)
+
+
+def _matmul_to_tf32(kernel: Kernel) -> Kernel:
+    return replace(kernel, dtype="tf32") if kernel.dtype == "fp32" and _MATMUL_OPS.search(kernel.op) else kernel
+
+
+def _map_kernels(layer: Layer, fn: Callable[[Kernel], Kernel]) -> Layer:
+    """Return the layer with `fn` applied to each kernel. Its totals are unchanged."""
+    return replace(
+        layer,
+        forward_kernels=tuple(fn(kernel) for kernel in layer.forward_kernels),
+        backward_kernels=tuple(fn(kernel) for kernel in layer.backward_kernels),
+    )
+
+
+def _to_half_precision(workload: Workload, dtype: str) -> Workload:
+    layers = tuple(_layer_to_half_precision(layer, dtype) for layer in workload.layers)
+    memory = workload.memory
+    if memory is not None:
+        memory = StepMemory(
+            buffers=memory.buffers // 2,
+            forward=_adjust_peak(memory.forward, factor=0.5),
+            backward_fresh=_adjust_peak(memory.backward_fresh, factor=0.5),
+            backward_kept=_adjust_peak(memory.backward_kept, factor=0.5),
+            update=memory.update // 2,
+        )
+    half_blocks = tuple(_block_to_half_precision(block, dtype) for block in workload.blocks)
+    return replace(
+        workload, layers=layers, dtype=dtype, element_size=2, blocks=half_blocks, memory=memory, update_operations=()
+    )
+
+
+def _block_to_half_precision(block: Block, dtype: str) -> Block:
+    return replace(block, dtype=_TORCH_NAMES[dtype], element_size=2) if block.dtype == "float32" else block
+
+
+def _layer_to_half_precision(layer: Layer, dtype: str) -> Layer:
+    def halved(kernel: Kernel) -> Kernel:
+        # Only float traffic is halved. Indices and masks are moved once and keep their size.
+        rest = _sum(_tensor_bytes(kernel, index) for index, kind in enumerate(kernel.dtypes) if kind != "float32")
+        fixed, slope = (total - other for total, other in zip(kernel.nbytes, rest, strict=True))
+        return replace(
+            kernel,
+            dtypes=tuple(_TORCH_NAMES[dtype] if kind == "float32" else kind for kind in kernel.dtypes),
+            nbytes=(max(fixed, 0.0) / 2 + rest[0], max(slope, 0.0) / 2 + rest[1]),
+            dtype=dtype if kernel.dtype == "fp32" else kernel.dtype,
+        )
+
+    changed = _map_kernels(layer, halved)
+    forward = _traffic(changed.forward_kernels) or _halves(layer.forward_fixed_bytes, layer.forward_bytes)
+    backward = _traffic(changed.backward_kernels) or _halves(layer.backward_fixed_bytes, layer.backward_bytes)
+    return replace(
+        changed,
+        forward_fixed_bytes=forward[0],
+        forward_bytes=forward[1],
+        backward_fixed_bytes=backward[0],
+        backward_bytes=backward[1],
+        activation=layer.activation / 2,
+        forward_held=_adjust_peak(layer.forward_held, factor=0.5),
+        backward_held=_adjust_peak(layer.backward_held, factor=0.5),
+    )
+
+
+def _traffic(kernels: Sequence[Kernel]) -> BatchLine | None:
+    return _sum(_scaled(kernel.nbytes, kernel.count) for kernel in kernels) if kernels else None
+
+
+def _halves(fixed: float, slope: float) -> BatchLine:
+    return fixed / 2, slope / 2
+
+
+def with_master_weights(workload: Workload) -> Workload:
+    """Convert a 16-bit workload to mixed precision, with fp32 parameters, gradients and optimizer state.
+
+        forward     casts each parameter to 16 bits once per step    6 bytes of traffic per element, 2 retained
+        backward    casts each gradient to fp32                      6 bytes of traffic per element
+
+    With AdamW this takes 16 bytes per parameter (parameter 4, gradient 4, state 8), plus 2 for the copy.
+    """
+    numel = workload.num_parameters
+    memory = workload.memory
+    if memory is not None:
+        memory = replace(
+            memory,
+            forward=_adjust_peak(memory.forward, fixed=2 * numel),
+            backward_fresh=_adjust_peak(memory.backward_fresh, fixed=4 * numel),
+            backward_kept=_adjust_peak(memory.backward_kept, fixed=2 * numel),
+            update=2 * memory.update,
+        )
+    layers = tuple(_with_casts(layer, workload.dtype) for layer in workload.layers)
+    return replace(workload, layers=layers, element_size=4, gradient_dtype="fp32", memory=memory, update_operations=())
+
+
+def _with_casts(layer: Layer, dtype: str) -> Layer:
+    if not layer.parameters or not layer.num_kernels:
+        return layer
+    half_dtype = _TORCH_NAMES[dtype]
+    down, up = (
+        tuple(_cast(parameter.shape, dtypes) for parameter in layer.parameters)
+        for dtypes in (("float32", half_dtype), (half_dtype, "float32"))
+    )
+    moved = sum(6.0 * parameter.numel for parameter in layer.parameters)
+    return replace(
+        layer,
+        forward_fixed_bytes=layer.forward_fixed_bytes + moved,
+        backward_fixed_bytes=layer.backward_fixed_bytes + moved,
+        num_kernels=layer.num_kernels + len(down),
+        num_backward_kernels=layer.num_backward_kernels + len(up),
+        forward_kernels=(*down, *layer.forward_kernels) if layer.forward_kernels else (),
+        backward_kernels=(*layer.backward_kernels, *up) if layer.backward_kernels else (),
+    )
+
+
+def _cast(shape: tuple[int, ...], dtypes: tuple[str, str]) -> Kernel:
+    extents = tuple((extent, 0) for extent in shape)
+    numel = 1.0
+    for extent in shape:
+        numel *= extent
+    return Kernel(
+        op="aten._to_copy.default", shapes=(extents, extents), dtypes=dtypes, flop=(0.0, 0.0), nbytes=(6 * numel, 0.0)
+    )
+
+
+def with_skew(workload: Workload, skew: float) -> Workload:
+    """Return the workload with Zipf-distributed embedding lookups: P(row i) is proportional to i^-skew."""
+
+    def skewed(kernel: Kernel) -> Kernel:
+        return kernel if kernel.lookup is None else replace(kernel, lookup=replace(kernel.lookup, skew=skew))
+
+    return replace(workload, layers=tuple(_map_kernels(layer, skewed) for layer in workload.layers))
+
+
+def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
+    """Return the workload with activation checkpointing applied.
+
+    A block is the outermost numbered module ("block3", "layer1.0"). It saves only its input and recomputes its entire
+    forward pass before its backward, so the cost is assigned to its last layer. PyTorch's early stop, which skips
+    operators after the last needed tensor, is not modelled.
+
+    Recomputation adds the blocks' forward FLOPs, traffic and kernels. It counts in `recomputed_flop` but not in
+    `model_flop`. Backward holds all saved inputs plus the activations of the largest block.
+
+    Args:
+        workload: Workload whose layers are named after modules.
+        mode: "none", "blocks", "all" (also layers outside blocks, except the loss), or block indices such as "0-11+20".
+
+    Raises:
+        UnknownName: If `mode` is invalid.
+        ConfigurationError: If the model has no blocks or an index is out of range.
+    """
+    if not is_checkpointing_mode(mode):
+        raise UnknownNameError("choice of checkpointing", mode, [*CHECKPOINTING_MODES, "0-11+20"])
+    if mode == "none":
+        return workload
+    segments = _segments(workload.layers, everything=mode == "all")
+    if mode not in CHECKPOINTING_MODES:
+        segments = _select_segments(segments, mode, workload.name)
+    if not any(_block_name(workload.layers[segment[0]].name) for segment in segments):
+        raise ConfigurationError(
+            f"{workload.name} has no blocks to checkpoint: no module with a number in its name holds several layers"
+        )
+    layers = list(workload.layers)
+    done, freed = 0, 0.0  # bytes per sample that the segments so far no longer hold
+    for segment in [*segments, range(len(layers), len(layers))]:
+        layers[done : segment.stop] = [_reduce_held_memory(layer, freed) for layer in layers[done : segment.stop]]
+        if segment_layers := layers[segment.start : segment.stop]:
+            layers[segment.start : segment.stop] = _with_recomputation(segment_layers)
+            done, freed = (
+                segment.stop,
+                freed + sum(layer.activation for layer in segment_layers) - input_bytes(segment_layers[0]),
+            )
+    return replace(workload, layers=tuple(layers), memory=_checkpointed_memory(workload, segments))
+
+
+def is_checkpointing_mode(text: str) -> bool:
+    """Return whether `text` is in `CHECKPOINTING_MODES` or lists block indices, e.g. "0-11+20"."""
+    return text in CHECKPOINTING_MODES or re.fullmatch(r"\d+(-\d+)?(\+\d+(-\d+)?)*", text) is not None
+
+
+def checkpointable_blocks(workload: Workload) -> list[range]:
+    """Return the layer range of each block that can be checkpointed, in forward order."""
+    return _segments(workload.layers, everything=False)
+
+
+def _select_segments(segments: Sequence[range], mode: str, name: str) -> list[range]:
+    indices: set[int] = set()
+    for run in mode.split("+"):
+        first, _, last = run.partition("-")
+        indices.update(range(int(first), int(last or first) + 1))
+    if max(indices, default=0) >= len(segments):
+        raise ConfigurationError(f"activation_checkpoint={mode}: {name} has {len(segments)} block(s), counted from 0")
+    return [segments[index] for index in sorted(indices)]
+
+
+def _segments(layers: Sequence[Layer], everything: bool) -> list[range]:
+    """Return the layer ranges recomputed as units: blocks and, with `everything`, the gaps between."""
+    segments: list[range] = []
+    start = 0
+    for index in range(1, len(layers) + 1):
+        if index < len(layers) and _segment_name(layers[index]) == _segment_name(layers[start]):
+            continue
+        if _segment_name(layers[start]) or (everything and _segment_name(layers[start]) is not None):
+            segments.append(range(start, index))
+        start = index
+    return segments
+
+
+def _segment_name(layer: Layer) -> str | None:
+    """Return a layer's block name, "" outside blocks, or None outside the model (e.g. the loss)."""
+    return _block_name(layer.name) or ("" if _is_model_layer(layer) else None)
+
+
+def _is_model_layer(layer: Layer) -> bool:
+    return not layer.name.startswith("(") and layer.num_kernels > 0
+
+
+def _block_name(name: str) -> str:
+    """Return a layer name's prefix up to its first numbered ancestor module, or "" if it has none."""
+    parts = name.partition("#")[0].split(".")
+    end = next((index for index, part in enumerate(parts) if re.search(r"\d[a-z]?$", part)), len(parts))
+    while end + 1 < len(parts) and parts[end + 1].isdigit():
+        end += 1
+    return ".".join(parts[: end + 1]) if end + 1 < len(parts) else ""
+
+
+def _reduce_held_memory(layer: Layer, per_sample: float) -> Layer:
+    """Return the layer with its peak memory reduced by `per_sample` bytes per sample."""
+    if not per_sample or not layer.forward_held:
+        return layer
+    forward, backward = (
+        _adjust_peak(peak, per_sample=-per_sample) for peak in (layer.forward_held, layer.backward_held)
+    )
+    return replace(layer, forward_held=forward, backward_held=backward)
+
+
+def _with_recomputation(layers: Sequence[Layer]) -> list[Layer]:
+    before = accumulate((layer.activation for layer in layers), initial=0.0)
+    changed = [
+        replace(layer, activation=0.0, forward_held=_adjust_peak(layer.forward_held, per_sample=-held))
+        for layer, held in zip(layers, before, strict=False)
+    ]
+    changed[0] = replace(changed[0], activation=input_bytes(layers[0]))
+    last = changed[-1]
+    flop = sum(layer.forward_flop for layer in layers)
+    kernels = tuple(kernel for layer in layers for kernel in layer.forward_kernels)
+    known = all(layer.forward_kernels or not layer.num_kernels for layer in layers)
+    changed[-1] = replace(
+        last,
+        backward_flop=last.backward_flop + flop,
+        backward_bytes=last.backward_bytes + sum(layer.forward_bytes for layer in layers),
+        backward_fixed_flop=last.backward_fixed_flop + sum(layer.forward_fixed_flop for layer in layers),
+        backward_fixed_bytes=last.backward_fixed_bytes + sum(layer.forward_fixed_bytes for layer in layers),
+        num_backward_kernels=last.num_backward_kernels + sum(layer.num_kernels for layer in layers),
+        backward_kernels=(*kernels, *last.backward_kernels) if known else (),
+        recomputed_flop=last.recomputed_flop + flop,
+        recomputed_layers=len(layers),
+    )
+    return changed
+
+
+def input_bytes(layer: Layer) -> float:
+    """Return a layer's input bytes per sample, from its first kernel's first batch-dependent tensor.
+
+    If no kernels are known, return its saved activations, which for most layers are the input.
+    """
+    for kernel in layer.forward_kernels[:1]:
+        for index in range(len(kernel.shapes)):
+            slope = _tensor_bytes(kernel, index)[1]
+            if slope:
+                return slope
+    return layer.activation
+
+
+def _checkpointed_memory(workload: Workload, segments: Sequence[range]) -> StepMemory | None:
+    """Return the step's memory when each segment saves only its input.
+
+    A peak that held some fraction of all activations now holds that fraction of the inputs. New peaks arise during
+    recomputation: one segment's activations, plus the inputs of earlier segments (largest at the last segment) and the
+    gradients of later ones (largest at the first).
+    """
+    memory = workload.memory
+    if memory is None:
+        return None
+    layers = workload.layers
+    held = [sum(layers[index].activation for index in segment) for segment in segments]
+    inputs = [input_bytes(layers[segment[0]]) for segment in segments]
+    total = sum(layer.activation for layer in layers)
+    recomputed = max(
+        nbytes + _largest_tensor(layers[index] for index in segment)
+        for nbytes, segment in zip(held, segments, strict=True)
+    )
+
+    def reduce_line(line: BatchLine) -> BatchLine:
+        return line[0], max(line[1] - min(1.0, line[1] / total) * (sum(held) - sum(inputs)), 0.0)
+
+    later_gradients, all_gradients = (
+        float(workload.element_size * sum(p.numel for layer in layers[start:] for p in layer.parameters))
+        for start in (segments[-1].stop, segments[0].start)
+    )
+    last, first, gradients = sum(inputs) + recomputed, inputs[0] + recomputed, float(workload.gradient_bytes)
+    return replace(
+        memory,
+        forward=_map_lines(memory.forward, reduce_line),
+        backward_fresh=(
+            *_map_lines(memory.backward_fresh, reduce_line),
+            (later_gradients, last),
+            (all_gradients, first),
+            (gradients, 0.0),
+        ),
+        backward_kept=(*_map_lines(memory.backward_kept, reduce_line), (0.0, last)),
+    )
+
+
+def _largest_tensor(layers: Iterable[Layer]) -> float:
+    """Return the bytes per sample of the largest tensor in the backward pass of `layers`."""
+    kernels = (kernel for layer in layers for kernel in layer.backward_kernels)
+    return max(
+        (_tensor_bytes(kernel, index)[1] for kernel in kernels for index in range(len(kernel.shapes))), default=0.0
+    )
+
+
+def _map_lines(peak: PeakMemory, fn: Callable[[BatchLine], BatchLine]) -> PeakMemory:
+    return tuple(fn(line) for line in peak)
+
+
+def _tensor_bytes(kernel: Kernel, index: int) -> BatchLine:
+    """Return the `(fixed, per_sample)` bytes of a kernel's tensor, assuming at most linear growth."""
+    fixed, both = 1, 1
+    for start, slope in kernel.shapes[index]:
+        fixed, both = fixed * start, both * (start + slope)
+    size = _ELEMENT_SIZES.get(kernel.dtypes[index], 1)
+    return float(size * fixed), float(size * (both - fixed))
+
+
+def _sum(lines: Iterable[BatchLine]) -> BatchLine:
+    pairs = list(lines)
+    return sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
+
+
+def _scaled(line: BatchLine, factor: float) -> BatchLine:
+    return line[0] * factor, line[1] * factor
+
+
+def _adjust_peak(peak: PeakMemory, *, factor: float = 1.0, fixed: float = 0.0, per_sample: float = 0.0) -> PeakMemory:
+    """Scale each line of `peak` by `factor`, then add `fixed` and `per_sample`."""
+    return tuple((intercept * factor + fixed, max(slope * factor + per_sample, 0.0)) for intercept, slope in peak)

@@ -1,0 +1,310 @@
+"""DeAR's gradient reducer: reduce-scatter during backward, all-gather during the next forward.
+
+    on_grad_ready(p)     a group's reduce-scatter starts with its last gradient; the last group goes first
+    end_step       all reduce-scatters have ended; the all-gather of the first group starts
+    _update_through(g)   until g is updated: wait for an all-gather, start the next one, update the group
+
+On each worker, all reduce-scatters of a step end before its first all-gather starts, so one background task and one
+process group serve both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from geartrain.common.errors import RunError
+from geartrain.distributed.collectives.autotune import benchmark_collectives
+from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.p2p import as_subgroup
+from geartrain.distributed.collectives.registry import NATIVE, get_collective
+from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place
+from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
+from geartrain.training.attach.forward_order import ForwardUseTracker, group_consecutive, parameters_per_module
+from geartrain.training.authoring import Context, StrategyError
+from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, trainable_parameters
+
+Implementation = Literal["native", "ring"]
+DeARExchange = Literal["native", "ring", "measured"]
+
+_RING_TIME_RATIO = 0.95
+"""The ring is used if it takes less than this fraction of the native time (a chosen noise margin)."""
+
+
+def pick_faster(seconds: Mapping[Implementation, float]) -> Implementation:
+    """Return the clearly faster implementation, or the native one if the times are close."""
+    if len(seconds) == 1:
+        return next(iter(seconds))
+    return "ring" if seconds["ring"] < _RING_TIME_RATIO * seconds["native"] else "native"
+
+
+def _make_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], Implementation]:
+    """Return a function from message bytes to the implementation to use, the same on all workers."""
+    if exchange != "measured":
+        return lambda nbytes: exchange
+    choice = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
+
+    def fastest(nbytes: int) -> Implementation:
+        scatter_times, gather_times = (
+            choice.at_nearest_size("reduce_scatter", nbytes),
+            choice.at_nearest_size("all_gather", nbytes),
+        )
+        return pick_faster(
+            {
+                "native": scatter_times[NATIVE] + gather_times[NATIVE],
+                "ring": scatter_times["ring"] + gather_times["ring"],
+            }
+        )
+
+    return fastest
+
+
+def _ring_scatter(flat: Tensor, group: dist.ProcessGroup) -> None:
+    reduce_scatter_in_place(flat, as_subgroup(group), 1)
+
+
+def _ring_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
+    all_gather_in_place(flat, as_subgroup(group), 1)
+
+
+@dataclass(frozen=True, eq=False)
+class _FusionGroup:
+    """Parameters that are communicated and updated together. `shard` is None for the in-place ring."""
+
+    gradients: Sequence[tuple[nn.Parameter, Tensor]]
+    flat: Tensor
+    shard: Tensor | None
+
+    def scatter(self, queue: BackgroundCollectives) -> None:
+        if self.shard is None:
+            queue.start(self.flat, function=_ring_scatter)
+        else:
+            queue.start(self.shard, self.flat, function=get_collective("reduce_scatter", NATIVE))
+
+    def gather(self, queue: BackgroundCollectives) -> None:
+        if self.shard is None:
+            queue.start(self.flat, function=_ring_gather)
+        else:
+            queue.start(self.flat, self.shard, function=get_collective("all_gather", NATIVE))
+
+
+class DeARReducer:
+    """Runs one worker's reduce-scatters, all-gathers and deferred optimizer updates.
+
+    During forward, hooks update each group before its first use. Call `on_grad_ready` during backward, then `flush` and
+    `end_step`.
+
+    Args:
+        ctx, model, optimizer: The worker's context, model and optimizer.
+        bucket_size: Size in bytes below which a group takes the next module; None for a single group.
+        modules_per_bucket: Number of modules per group. Overrides `bucket_size`.
+        exchange: Use the native collectives, geartrain's ring, or whichever is measured to be faster.
+        tuner: Tuner for the threshold, or None to keep it fixed.
+
+    Attributes:
+        parameters: The trainable parameters.
+        weight: Factor applied to this worker's gradients.
+        unused: Parameters that the next update skips.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        model: nn.Module,
+        optimizer: Optimizer,
+        *,
+        bucket_size: int | None,
+        modules_per_bucket: int | None,
+        exchange: DeARExchange,
+        tuner: BayesianTuner | None,
+    ) -> None:
+        if isinstance(optimizer, torch.optim.LBFGS):
+            raise StrategyError("LBFGS looks at all gradients at once; dear updates group by group.\n  use synchronous")
+        self._ctx, self._model, self._optimizer = ctx, model, optimizer
+        self._bucket_size, self._modules_per_bucket, self.tuner = bucket_size, modules_per_bucket, tuner
+        self.parameters = trainable_parameters(model)
+        self._select_implementation = _make_selector(exchange, ctx)
+        group = ctx.group(range(ctx.num_workers))
+        assert group is not None, "every worker is in it"
+        self._queue = BackgroundCollectives(ctx, group, _ring_scatter, "halves")
+        self._first_use = ForwardUseTracker(model, self._update_through)
+        self._owned = parameters_per_module(model)
+        self._used: set[nn.Parameter] = set()
+        self._hyperparameters: list[dict[str, Any]] = []
+        self._last_step_time: float | None = None
+        self.weight, self.unused = 1.0, frozenset[nn.Parameter]()
+        self.buckets, self._groups = self._build_groups()
+        self._pending = len(self._groups)
+
+    # --- layout -----------------------------------------------------------------------------------------------------
+
+    def _build_groups(self) -> tuple[GradientBuckets, list[_FusionGroup]]:
+        """Put the parameters into groups, and their gradients into a bucket for each, the last group first."""
+        threshold = round(self.tuner.value) if self.tuner else self._bucket_size
+        sizes = [sum(p.nbytes for p in owned) for owned in self._owned]
+        kinds = [(owned[0].dtype, owned[0].device) for owned in self._owned]
+        limit = threshold if self._modules_per_bucket is None else None
+        members = group_consecutive(sizes, kinds, threshold=limit, count=self._modules_per_bucket)
+        # Within a group in the order of backward, as in the buckets of `synchronous`.
+        parameters = [tuple(p for k in group for p in self._owned[k])[::-1] for group in members]
+        implementations = [self._select_implementation(sum(p.nbytes for p in group)) for group in parameters]
+        layouts = [
+            self._layout(group, implementation)
+            for group, implementation in zip(parameters, implementations, strict=True)
+        ]
+        buckets = GradientBuckets(layouts[::-1], self._scatter, overlap=False)
+        flats = buckets.flat_buffers[::-1]
+        before = [p.grad for p in self.parameters]
+        for parameter in self.parameters:
+            parameter.grad = None
+        buckets.move_all_grads_to_buckets()
+        groups = [self._group(*args) for args in zip(parameters, flats, implementations, strict=True)]
+        for parameter, gradient in zip(self.parameters, before, strict=True):
+            parameter.grad = gradient
+        self._first_use.assign_groups({p: k for k, group in enumerate(parameters) for p in group})
+        self._group_of = {p: k for k, group in enumerate(parameters) for p in group}
+        return buckets, groups
+
+    def _layout(self, parameters: tuple[nn.Parameter, ...], implementation: Implementation) -> BucketLayout:
+        numel = sum(p.numel() for p in parameters)
+        padding = -numel % self._ctx.num_workers if implementation == "native" else 0
+        return BucketLayout(parameters, (0, numel + padding))
+
+    def _group(
+        self, parameters: tuple[nn.Parameter, ...], flat: Tensor, implementation: Implementation
+    ) -> _FusionGroup:
+        gradients = [(p, p.grad) for p in parameters if p.grad is not None]  # adopted just before: all of them
+        shard = flat.new_empty(flat.numel() // self._ctx.num_workers) if implementation == "native" else None
+        return _FusionGroup(gradients, flat, shard)
+
+    # --- backward ---------------------------------------------------------------------------------------------------
+
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool = True) -> None:
+        """Handle a finished gradient. `last` is False in backward passes that only accumulate."""
+        if not self._first_use.was_requested(parameter):
+            raise RunError(self._stale_parameter_message(parameter), rank=self._ctx.rank)
+        self._used.add(parameter)
+        self.buckets.move_grad_to_bucket(parameter)
+        if last:
+            self.buckets.mark_grad_ready(parameter)
+
+    def _stale_parameter_message(self, parameter: nn.Parameter) -> str:
+        name = next(name for name, own in self._model.named_parameters() if own is parameter)
+        return (
+            f"{name} was used in forward while its update was pending: the module that owns it did not run, and in the "
+            "first step it was not used at all.\n"
+            "  let the module that owns a parameter run where the parameter is used, or use synchronous"
+        )
+
+    def flush(self) -> None:
+        """Start the remaining reduce-scatters after backward, with zeros for missing gradients."""
+        self.apply_unused()
+        self.buckets.flush()
+        self._first_use.end_step(self._used)
+
+    def _scatter(self, bucket: Bucket) -> None:
+        if self.weight != 1:
+            bucket.flat.mul_(self.weight)
+        self._groups[-1 - bucket.index].scatter(self._queue)
+
+    # --- step and the next forward ----------------------------------------------------------------------------------
+
+    def wait(self) -> None:
+        """Block until all reduce-scatters have finished."""
+        self._queue.wait()
+
+    def end_step(self) -> None:
+        """Start the first all-gather. The optimizer updates are deferred."""
+        self.wait()
+        # Save the hyperparameters: a scheduler may change them before this step's deferred update runs.
+        groups = self._optimizer.param_groups
+        self._hyperparameters = [{key: _snapshot(value) for key, value in g.items() if key != "params"} for g in groups]
+        self._pending = 0
+        self._groups[0].gather(self._queue)
+        self._update_through(self._first_use.last_untriggered_group)
+        if self.tuner:
+            self._tune(self.tuner)
+
+    def _update_through(self, last: int) -> None:
+        """Apply the pending updates of all groups up to and including `last`."""
+        while self._pending <= last:
+            self._queue.wait()
+            group, self._pending = self._pending, self._pending + 1
+            if self._pending < len(self._groups):
+                self._groups[self._pending].gather(self._queue)
+            self._update(self._groups[group])
+
+    def _update(self, group: _FusionGroup) -> None:
+        """Step the optimizer for one group, by hiding the gradients of all other parameters."""
+        saved_grads = [(p, p.grad) for p in self.parameters if p.grad is not None]
+        for parameter, _ in saved_grads:
+            parameter.grad = None
+        for parameter, gradient in group.gradients:
+            parameter.grad = None if parameter in self.unused else gradient
+        groups = self._optimizer.param_groups
+        originals = [dict(current) for current in groups]
+        for current, hyperparameters in zip(groups, self._hyperparameters, strict=True):
+            current.update(hyperparameters)
+        self._optimizer.step()
+        for current, before in zip(groups, originals, strict=True):
+            current.update(before)
+        for parameter, _ in group.gradients:
+            parameter.grad = None
+        for parameter, gradient in saved_grads:
+            parameter.grad = gradient
+
+    def has_pending_update(self, parameter: nn.Parameter) -> bool:
+        """Return whether an update of this parameter is pending."""
+        return self._group_of[parameter] >= self._pending
+
+    def apply_unused(self) -> None:
+        """Update the groups that the finished forward pass did not use."""
+        self._update_through(len(self._groups) - 1)
+
+    def apply_pending_updates(self) -> None:
+        """Apply the update that is pending, between steps."""
+        self._last_step_time = None  # do not time the next step: it has no all-gather to wait for
+        self._update_through(len(self._groups) - 1)
+
+    def discard_pending_updates(self) -> None:
+        """Discard the pending updates, because other weights are being loaded."""
+        self._queue.wait()
+        self._last_step_time, self._pending = None, len(self._groups)
+
+    # --- tuning -----------------------------------------------------------------------------------------------------
+
+    def _tune(self, tuner: BayesianTuner) -> None:
+        ctx, since = self._ctx, self._last_step_time
+        self._last_step_time = ctx.clock.now()
+        if since is None or not tuner.observe(self._last_step_time - since):
+            return
+        self.apply_pending_updates()
+        value = torch.zeros(1, dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
+        if ctx.rank == 0:
+            value.fill_(tuner.propose())
+        dist.broadcast(value, group=ctx.workers, group_src=0)
+        self.use_threshold(value.item())
+
+    def use_threshold(self, value: float) -> None:
+        """Rebuild the groups for a new threshold, keeping the parameters and optimizer state."""
+        assert self.tuner is not None, "only asked for where there is one"
+        self.tuner.use(value)
+        self.buckets.close()
+        self.buckets, self._groups = self._build_groups()
+        self._pending = len(self._groups)
+
+    def close(self) -> None:
+        """Remove all hooks, release the gradients and stop the background task."""
+        self._first_use.close()
+        self.buckets.close()
+        self._queue.close()
+
+
+def _snapshot(value: Any) -> Any:
+    return value.clone() if isinstance(value, Tensor) else value

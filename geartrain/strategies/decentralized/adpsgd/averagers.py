@@ -1,0 +1,216 @@
+"""Pairwise model averaging for AD-PSGD: active workers send requests and passive workers reply.
+
+    active     s <- x;  send s;  receive y;  x <- x + (y - s)/2
+    passive    receive s;  y <- x;  x <- x + (s - y)/2;  send y
+
+Each averager is a background task with a dedicated process group. See `geartrain.strategies.decentralized.adpsgd`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.distributed.averaging import mixing
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.collectives.survivors import CONNECTION_ERRORS
+from geartrain.perf.capture.meta_ops import copy_or_charge
+from geartrain.training.authoring import Context
+from geartrain.training.core.context import BackgroundTask
+
+_REQUEST_TAG, _REPLY_TAG = 1, 2
+_STOP, _PAUSE = "stop", "pause"
+NO_PARTNERS = "alone"
+"""Notification that no partner is left to average with."""
+
+
+class SharedModel:
+    """Flat model parameters shared, under a lock, by the training loop and the averaging task."""
+
+    def __init__(self, ctx: Context, flat: Tensor) -> None:
+        self.flat = flat
+        self._lock = ctx.queue()
+        self._lock.put(None)
+
+    @contextmanager
+    def locked(self) -> Iterator[Tensor]:
+        """Hold the lock and yield the flat parameters, with autograd disabled."""
+        self._lock.get()
+        try:
+            with torch.no_grad():
+                yield self.flat
+        finally:
+            self._lock.put(None)
+
+
+class PairAverager(ABC):
+    """Base class for the background task that averages a worker's model with its partners.
+
+    The task starts with the first step, so that a checkpoint can be loaded before.
+
+    Attributes:
+        count: Number of exchanges started.
+        averaged: Queue that receives an item per completed exchange, and `NO_PARTNERS` once all partners are gone.
+            Filled only if `notify` is set.
+    """
+
+    def __init__(self, ctx: Context, shared: SharedModel, group: dist.ProcessGroup, *, notify: bool) -> None:
+        self._ctx, self._shared, self._group, self._should_notify = ctx, shared, group, notify
+        self._send_buffer, self._recv_buffer = torch.empty_like(shared.flat), torch.empty_like(shared.flat)
+        self._background_task: BackgroundTask | None = None
+        self.averaged, self.count = ctx.queue(), 0
+
+    @abstractmethod
+    def allow(self, exchanges: float) -> None:
+        """Set the number of exchanges that may still be started."""
+
+    @abstractmethod
+    def pause(self) -> None:
+        """Wait for the exchange that this averager started, and start no more until `allow` is called."""
+
+    @abstractmethod
+    def stop(self) -> None:
+        """Stop the background task."""
+
+    def _ensure_started(self, loop: Callable[[], None]) -> None:
+        if self._background_task is None:
+            self._background_task = self._ctx.spawn(loop, "averaging", daemon=True)
+
+    def _notify(self, item: str | None = None) -> None:
+        if self._should_notify:
+            self.averaged.put(item)
+
+
+class PassiveAverager(PairAverager):
+    """Replies to averaging requests from any worker until the rank exits."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        shared: SharedModel,
+        group: dist.ProcessGroup,
+        *,
+        liveness_group: dist.ProcessGroup | None,
+        requesters: Sequence[int],
+    ) -> None:
+        super().__init__(ctx, shared, group, notify=liveness_group is not None)
+        self._liveness_group, self._requesters = liveness_group, requesters
+
+    def allow(self, exchanges: float) -> None:
+        if self._background_task is None and self._liveness_group is not None:
+            self._ctx.spawn(self._watch, "watching", daemon=True)
+        self._ensure_started(self._loop)
+
+    def pause(self) -> None:
+        return
+
+    def stop(self) -> None:
+        return
+
+    def _loop(self) -> None:
+        with suppress(*CONNECTION_ERRORS):
+            while True:
+                source = self._ctx.recv_any(self._recv_buffer, self._group, _REQUEST_TAG)
+                self._reply(source, self._send_buffer, self._recv_buffer)
+        # A sender died after announcing a request, and gloo can no longer receive from any source (see "Receives from
+        # any source" in docs/decisions.md). Fall back to one task and buffer per requester.
+        for requester in self._requesters:
+            self._ctx.spawn(partial(self._serve, requester), f"averaging-{requester}", daemon=True)
+
+    def _serve(self, requester: int) -> None:
+        send_buffer, recv_buffer = torch.empty_like(self._send_buffer), torch.empty_like(self._recv_buffer)
+        with suppress(*CONNECTION_ERRORS):
+            while True:
+                wait_all(post_recv(recv_buffer, requester, self._group, _REQUEST_TAG))
+                self._reply(requester, send_buffer, recv_buffer)
+
+    def _reply(self, source: int, send_buffer: Tensor, recv_buffer: Tensor) -> None:
+        with self._shared.locked() as flat:
+            copy_or_charge(send_buffer, flat)
+            flat.add_(recv_buffer.sub_(send_buffer), alpha=0.5)
+        with suppress(*CONNECTION_ERRORS):  # the requester may have died; its model is already merged
+            wait_all(post_send(send_buffer, source, self._group, _REPLY_TAG))
+        self._notify()
+
+    def _watch(self) -> None:
+        """Wait for all requesters to die. No data is sent on this group, so a receive ends only by failing."""
+        assert self._liveness_group is not None
+        for requester in self._requesters:
+            with suppress(*CONNECTION_ERRORS):
+                wait_all(post_recv(torch.empty(1, device=self._ctx.device), requester, self._liveness_group))
+        self._notify(NO_PARTNERS)
+
+
+class ActiveAverager(PairAverager):
+    """Repeatedly averages with a random neighbour, up to the allowed number of exchanges.
+
+    The background task reads commands from a queue: a number of exchanges, `_PAUSE` or `_STOP`.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        shared: SharedModel,
+        group: dist.ProcessGroup,
+        *,
+        notify: bool,
+        partners: Sequence[int],
+        index: int,
+    ) -> None:
+        super().__init__(ctx, shared, group, notify=notify)
+        self._partners, self._index, self._idle = list(partners), index, True
+        self._commands, self._paused = ctx.queue(), ctx.queue()
+
+    def allow(self, exchanges: float) -> None:
+        self._ensure_started(self._loop)
+        self._commands.put(exchanges)
+        self._idle = False
+
+    def pause(self) -> None:
+        if not self._idle:
+            self._commands.put(_PAUSE)
+            self._paused.get()
+            self._idle = True
+
+    def stop(self) -> None:
+        """Stop the background task. Join it only if idle, since its exchange partner may have exited."""
+        self._commands.put(_STOP)
+        if self._background_task is not None and self._idle:
+            self._background_task.join()
+
+    def _loop(self) -> None:
+        remaining: float = 0
+        while True:
+            while not (remaining and self._partners) or self._commands.ready():
+                command = self._commands.get()
+                if command == _STOP:
+                    return
+                remaining = 0 if command == _PAUSE else command
+                if command == _PAUSE:
+                    self._paused.put(None)
+            self._exchange()
+            remaining -= 1
+
+    def _exchange(self) -> None:
+        partner = mixing.sample_partner(self._partners, self._ctx.seed, self._index, self.count)
+        self.count += 1
+        with self._shared.locked() as flat:
+            copy_or_charge(self._send_buffer, flat)
+        try:
+            works = post_recv(self._recv_buffer, partner, self._group, _REPLY_TAG)
+            wait_all([*post_send(self._send_buffer, partner, self._group, _REQUEST_TAG), *works])
+        except CONNECTION_ERRORS:
+            self._partners.remove(partner)
+            if not self._partners:
+                self._notify(NO_PARTNERS)
+            return
+        with self._shared.locked() as flat:
+            flat.add_(self._recv_buffer.sub_(self._send_buffer), alpha=0.5)
+        self._ctx.trace.count("exchanges", 1)
+        self._notify()

@@ -1,0 +1,165 @@
+"""Quantizers that convert tensors to 32-bit integers, which a switch can add.
+
+A chunk is the k numbers of one packet. Its exponent is the least e with 2^e > max|x|, and E the largest one of all
+workers, which the switch finds. With n workers
+
+    f   = 2^(floor(log2((2^31 - 1) / n)) - E)      the factor of a chunk: a power of two
+    q_i = round(f * x_i)                           to the nearest, as 32 bits
+    sum = (sum_i q_i) / f,   |error| <= n / (2 f)  and the rounding of the result to the tensor's own type
+
+Nothing overflows: |f x_i| < (2^31 - 1)/n, so |q_i| <= (2^31 - 1)/n. A factor that is a power of two rounds nothing
+itself, so numbers whose bits all fit are exact: integers below 2^(31 - log2 n). Every worker computes the same from the
+same integers, so all get the same bits.
+
+Non-finite values cannot be sent. A reserved exponent, larger than any other, signals them, and the chunk becomes NaN on
+all workers.
+
+Source: SwitchML, section on fixed-point numbers, recalled; exponents as in the authors' code, which takes f =
+(2^31 - 1)/(n 2^E): at most one bit more, and integers are no longer exact.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geartrain.common.errors import RunError
+
+Chunks = NDArray[Any]
+"""[number of chunks, k] of float32, float64 or int32."""
+Int32Array = NDArray[np.int32]
+
+NO_EXPONENT = -(1 << 15)
+"""Placeholder for a chunk without an exponent."""
+TOO_LARGE, NOT_FINITE = (1 << 15) - 2, (1 << 15) - 1
+MIN_EXPONENT = -96
+"""Lower clamp for exponents. Below it, 1 / f would leave the range of float32."""
+INT32_MAX = (1 << 31) - 1
+
+
+class ChunkQuantizer(ABC):
+    """Base class for converting `(chunks, k)` arrays to int32, and their sums back.
+
+    Attributes:
+        exponents_ahead: Whether workers must agree on a chunk's exponent before sending its integers.
+    """
+
+    exponents_ahead: bool
+
+    @abstractmethod
+    def exponents(self, chunks: Chunks) -> Int32Array:
+        """Return this worker's exponent for each chunk. The switch takes the maximum over workers."""
+
+    @abstractmethod
+    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+        """Convert chunks to int32, given the global exponents if sent ahead, otherwise the local ones."""
+
+    @abstractmethod
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
+        """Convert integer sums back to the tensor's dtype, given the global exponents."""
+
+
+class BlockFloatingPoint(ChunkQuantizer):
+    """Scales each chunk by its own power of two, as defined in the module docstring.
+
+    Args:
+        num_workers: Number n of workers whose values are summed.
+        dtype: float32 or float64.
+    """
+
+    exponents_ahead = True
+
+    def __init__(self, num_workers: int, dtype: Any = np.float32) -> None:
+        self._shift, self._dtype = (INT32_MAX // num_workers).bit_length() - 1, dtype
+
+    def factors(self, exponents: Int32Array) -> NDArray[Any]:
+        """Return the scaling factor f of each chunk."""
+        return np.ldexp(np.ones(1, self._dtype), self._shift - exponents)
+
+    def exponents(self, chunks: Chunks) -> Int32Array:
+        largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
+        finite = np.isfinite(largest)
+        exponents = np.frexp(np.where(finite, largest, 0))[1]
+        # all-zero chunks must not raise the maximum
+        exponents = np.where(largest > 0, np.maximum(exponents, MIN_EXPONENT), MIN_EXPONENT)
+        return np.where(finite, exponents, NOT_FINITE).astype(np.int32)
+
+    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+        chunks, exponents = _zero_invalid_chunks(chunks, exponents)
+        integers: Int32Array = np.rint(chunks * self.factors(exponents)[:, None]).astype(np.int32)
+        return integers
+
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
+        bad = exponents == NOT_FINITE
+        factors = self.factors(np.where(bad, 0, exponents).astype(np.int32))
+        restored: Chunks = sums.astype(self._dtype)
+        restored /= factors[:, None]
+        if bad.any():
+            restored[bad] = np.nan
+        return restored
+
+
+class FixedScaleQuantizer(ChunkQuantizer):
+    """Quantizes all chunks with one fixed factor, q = round(f x), so no exponents need to be agreed.
+
+    A value above (2^31 - n)/(n f) could overflow the sum, and makes all workers raise `RunError`.
+
+    Args:
+        num_workers: Number n of workers whose values are summed.
+        factor: The factor f. A power of two adds no rounding error of its own.
+        dtype: float32 or float64.
+    """
+
+    exponents_ahead = False
+
+    def __init__(self, num_workers: int, factor: float, dtype: Any = np.float32) -> None:
+        self._factor, self._dtype = factor, dtype
+        self._max_magnitude = (INT32_MAX + 1 - num_workers) / (num_workers * factor)
+
+    def exponents(self, chunks: Chunks) -> Int32Array:
+        largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
+        exponents = np.where(largest <= self._max_magnitude, NO_EXPONENT, TOO_LARGE)
+        return np.where(np.isfinite(largest), exponents, NOT_FINITE).astype(np.int32)
+
+    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+        chunks, _ = _zero_invalid_chunks(chunks, exponents)
+        # In float64: the product with any factor is rounded once, to the integer.
+        return np.rint(chunks * np.float64(self._factor)).astype(np.int32)
+
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
+        if (exponents == TOO_LARGE).any():
+            raise RunError(
+                f"a worker has a gradient above {self._max_magnitude:.3g}, which the factor {self._factor:g} cannot carry: the "
+                "sum could overflow.\n  take a smaller scale, or scale=none for block floating point"
+            )
+        restored: Chunks = (sums / np.float64(self._factor)).astype(self._dtype)
+        bad = exponents == NOT_FINITE
+        if bad.any():
+            restored[bad] = np.nan
+        return restored
+
+
+class IdentityQuantizer(ChunkQuantizer):
+    """Passes int32 values through unscaled. Sums wrap around on overflow."""
+
+    exponents_ahead = False
+
+    def exponents(self, chunks: Chunks) -> Int32Array:
+        return np.full(len(chunks), NO_EXPONENT, np.int32)
+
+    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+        return chunks
+
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
+        return sums
+
+
+def _zero_invalid_chunks(chunks: Chunks, exponents: Int32Array) -> tuple[Chunks, Int32Array]:
+    """Replace non-finite or too large chunks, and their exponents, with zeros."""
+    bad = exponents >= TOO_LARGE
+    if not bad.any():
+        return chunks, exponents
+    return np.where(bad[:, None], 0, chunks).astype(chunks.dtype), np.where(bad, 0, exponents).astype(np.int32)

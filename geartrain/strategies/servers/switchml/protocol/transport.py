@@ -1,0 +1,231 @@
+"""Runs the SwitchML state machines over datagrams, with the same code on every engine.
+
+Workers use `SwitchAllReduce`, and the switch runs `serve`. Packets are sent in bursts, each of which is one simulator
+message or about one system call. The switch replies immediately, so results also arrive in bursts. The number of slots
+is limited so that the windows of all workers fit into the smallest receive buffer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.common.errors import RunError
+from geartrain.perf.capture.accounting import charge, uncharged
+from geartrain.perf.capture.op_cost import dtype_key
+from geartrain.perf.compute.compute import OpCost
+from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE, PacketRows, to_bytes, to_rows
+from geartrain.strategies.servers.switchml.protocol.quantization import (
+    BlockFloatingPoint,
+    ChunkQuantizer,
+    Chunks,
+    FixedScaleQuantizer,
+    IdentityQuantizer,
+)
+from geartrain.strategies.servers.switchml.protocol.stream import WorkerStream, burst_size
+from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
+from geartrain.strategies.servers.switchml.protocol.timer import RetransmissionTimer
+from geartrain.training.core.context import Context
+
+STRAGGLER_TIMEOUT = 300.0
+"""Seconds until the switch reports missing workers (our choice). Workers wait twice as long for it."""
+_MAX_TIMEOUT_RATIO = 100
+"""Ratio of the maximum to the minimum retransmission timeout (our choice)."""
+_CHECK_INTERVAL = 1.0  # seconds between checks for missing workers (our choice)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProtocolConfig:
+    """Protocol parameters shared by the workers and the switch.
+
+    Attributes:
+        slots: Maximum number s of packets in flight per worker.
+        width: Number k of integers per packet.
+        scale: Fixed scaling factor f, or None for block floating point.
+        timeout: Minimum retransmission timeout in seconds.
+        packet_loss: Probability of dropping a received packet, in each direction.
+        burst: Maximum number of packets sent together.
+    """
+
+    slots: int
+    width: int
+    scale: float | None
+    timeout: float
+    packet_loss: float
+    burst: int
+
+    @property
+    def packet_size(self) -> int:
+        """The packet size in bytes, including the protocol header."""
+        return HEADER_SIZE + 4 * self.width
+
+    def make_quantizer(self, num_workers: int, dtype: Any) -> ChunkQuantizer:
+        """Return the quantizer for tensors of the NumPy type `dtype`."""
+        if dtype == np.int32:
+            return IdentityQuantizer()
+        if self.scale is None:
+            return BlockFloatingPoint(num_workers, dtype)
+        return FixedScaleQuantizer(num_workers, self.scale, dtype)
+
+
+class PacketPort:
+    """Sends and receives packets in bursts, and injects losses from this rank's random stream.
+
+    Attributes:
+        slots: Number of slots in use.
+        is_lossy: Whether packets can be lost.
+    """
+
+    def __init__(self, ctx: Context, config: ProtocolConfig) -> None:
+        self._datagrams = ctx.datagrams(config.packet_size)
+        self._loss = config.packet_loss
+        self._random = ctx.rng("packets lost") if config.packet_loss else None
+        fits = self._datagrams.receive_buffer_bytes // (ctx.num_workers * config.packet_size)
+        self.slots = max(1, min(config.slots, fits))
+        self.is_lossy = config.packet_loss > 0 or not self._datagrams.reliable
+        self.operation, self.close = self._datagrams.operation, self._datagrams.close
+
+    def send(self, targets: Sequence[int], rows: PacketRows, burst: int) -> None:
+        for begin in range(0, len(rows), burst):
+            self._datagrams.send(targets, to_bytes(rows[begin : begin + burst]))
+
+    def receive(self, deadline: float | None, enough: int) -> list[PacketRows]:
+        return [self._drop_randomly(to_rows(packets)) for packets in self._datagrams.receive(deadline, enough)]
+
+    def _drop_randomly(self, rows: PacketRows) -> PacketRows:
+        if self._random is None:
+            return rows
+        with uncharged():
+            kept: PacketRows = rows[(torch.rand(len(rows), generator=self._random) >= self._loss).numpy()]
+        return kept
+
+
+class SwitchAllReduce:
+    """All-reduces one tensor at a time through the switch. All workers get bit-identical results.
+
+    Args:
+        ctx: The worker's context.
+        config: Protocol parameters, which must be the same on all ranks.
+        switch: Rank of the switch.
+
+    Attributes:
+        packets: Number of packets sent so far, excluding retransmissions.
+    """
+
+    def __init__(self, ctx: Context, config: ProtocolConfig, switch: int) -> None:
+        self._ctx, self._config, self._switch = ctx, config, switch
+        self._port = PacketPort(ctx, config)
+        self._timer = RetransmissionTimer(config.timeout, _MAX_TIMEOUT_RATIO * config.timeout)
+        self.packets = 0
+
+    def __call__(self, flat: Tensor, group: dist.ProcessGroup) -> None:
+        """Sum `flat` in place over `group`, which must consist of all workers."""
+        if not flat.numel():
+            return
+        numel, element_size, dtype = flat.numel(), flat.element_size(), dtype_key(flat.dtype)
+        with self._port.operation("all_reduce", flat.nbytes, range(group.size())):
+            charge(quantize_cost(numel, element_size, dtype))
+            with uncharged():
+                chunks = to_chunks(flat, self._config.width)
+                self._stream(chunks, self._config.make_quantizer(group.size(), chunks.dtype))
+                if not flat.is_meta:
+                    flat.copy_(torch.from_numpy(chunks.reshape(-1)[:numel]))
+            charge(dequantize_cost(numel, element_size, dtype))
+
+    def _stream(self, chunks: Chunks, quantizer: ChunkQuantizer) -> None:
+        clock, port = self._ctx.clock, self._port
+        stream = WorkerStream(self._ctx.rank, chunks, quantizer, port.slots, self.packets, self._timer)
+        self.packets += stream.num_packets
+        burst = burst_size(len(chunks), self._config.burst)
+        last_progress = clock.now()
+        outgoing = stream.start(last_progress)
+        while not stream.done:
+            for rows in outgoing:
+                port.send([self._switch], rows, burst)
+            received = port.receive(stream.deadline if port.is_lossy else None, enough=burst)
+            now = clock.now()
+            outgoing = [out for rows in received for out in stream.on_packets(rows, now)]
+            if received:
+                last_progress = now
+            if port.is_lossy and now >= stream.deadline:
+                outgoing += stream.on_timeout(now)
+                self._check_switch_alive(now - last_progress)
+
+    def _check_switch_alive(self, silent: float) -> None:
+        if silent > 2 * STRAGGLER_TIMEOUT:
+            raise RunError(
+                f"the switch (rank {self._switch}) has not answered worker {self._ctx.rank} for {silent:.0f} s, though "
+                "packets were sent again and again.\n  look whether it still runs, and whether packets reach it"
+            )
+
+    def close(self) -> None:
+        self._port.close()
+
+
+def serve(ctx: Context, config: ProtocolConfig) -> None:
+    """Run the switch forever. Raise `RunError` if workers wait too long for one that sends nothing."""
+    port = PacketPort(ctx, config)
+    state = SwitchState(ctx.num_workers, port.slots, config.width)
+    workers = range(ctx.num_workers)
+    last_check = last_progress = ctx.clock.now()
+    while True:
+        missing = state.missing_workers()
+        received = port.receive(
+            last_check + _CHECK_INTERVAL if port.is_lossy and missing else None, config.burst * len(workers)
+        )
+        now = ctx.clock.now()
+        if not missing:  # idle time does not count as waiting
+            last_check = last_progress = now
+        for rows in received:
+            replies = state.on_packets(rows)
+            for results in replies.to_all:
+                port.send(workers, results, config.burst)
+                last_progress = now
+            for worker, results in replies.to_one:
+                port.send([worker], results, config.burst)
+        # on a reliable transport, the engine detects the deadlock
+        if port.is_lossy and now >= last_check + _CHECK_INTERVAL:
+            last_check = now
+            _check_missing(state.missing_workers(), now - last_progress)
+
+
+def _check_missing(missing: Sequence[int], waited: float) -> None:
+    if missing and waited > STRAGGLER_TIMEOUT:
+        raise RunError(
+            f"the others have waited {waited:.0f} s for worker(s) {', '.join(map(str, missing))}, from which the "
+            "switch got no packet.\n  look whether they still run, and whether all workers make the same calls with "
+            "tensors of the same sizes"
+        )
+
+
+def to_chunks(flat: Tensor, width: int) -> Chunks:
+    """Return `flat` as a zero-padded NumPy array of shape `(chunks, width)`, without copying if possible.
+
+    A meta tensor gives a read-only array of zeros that takes no memory.
+    """
+    count = -(-flat.numel() // width)
+    if flat.is_meta:
+        return np.broadcast_to(np.zeros((), np.float32), (count, width))
+    if flat.dtype not in (torch.float32, torch.float64, torch.int32):
+        flat = flat.float()
+    host = flat.detach().cpu()
+    if host.numel() != count * width:
+        host = torch.cat([host, host.new_zeros(count * width - host.numel())])
+    chunks: Chunks = host.numpy().reshape(count, width)
+    return chunks
+
+
+def quantize_cost(numel: int, element_size: int, dtype: str) -> OpCost:
+    """Return the cost of quantization, which reads the values twice: for exponents and for scaling."""
+    return OpCost("quantise", 2.0 * numel, float(numel * (2 * element_size + 4)), dtype, 2)
+
+
+def dequantize_cost(numel: int, element_size: int, dtype: str) -> OpCost:
+    """Return the cost of converting the integer sums back to floating point."""
+    return OpCost("restore", float(numel), float(numel * (4 + element_size)), dtype)

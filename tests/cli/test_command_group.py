@@ -1,0 +1,99 @@
+"""Tests that interrupts and exits in user code give a message and the right exit code."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from geartrain.cli import main
+
+COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "synchronous", "--ranks", "2")
+FILE = """
+import os, sys, threading
+from geartrain.models.tasks.digits import Digits
+
+class Own(Digits):
+    name = "own"
+
+    def model(self, seed):
+        {in_model}
+        return super().model(seed)
+
+    def batches(self, rank, num_workers, batch, seed):
+        if threading.current_thread() is not threading.main_thread():
+            {in_rank}
+        return super().batches(rank, num_workers, batch, seed)
+
+{on_import}
+"""
+
+
+def compare(workdir, capsys, **lines):
+    """Run `compare` on a task with the given lines injected. Return the exit code, stdout and stderr."""
+    text = FILE.format(**{"in_model": "pass", "in_rank": "pass", "on_import": "", **lines})
+    (workdir / "own.py").write_text(text)
+    with pytest.raises(SystemExit) as ended:
+        main([*COMMAND, "--cluster", "ethernet-1g", "--steps", "2"])
+    return ended.value.code, *capsys.readouterr()
+
+
+@pytest.mark.parametrize("leave", ["sys.exit()", "os._exit(0)"])
+def test_exit_during_task_import_is_reported(leave, workdir, capsys):
+    code, _, err = compare(workdir, capsys, on_import=leave)
+    assert code == 2
+    assert "TaskError: 'own.py' cannot be imported: it exits with status 0" in err
+
+
+@pytest.mark.parametrize("leave", ["sys.exit()", "os._exit(0)"])
+def test_exit_during_grid_setup_is_reported(leave, workdir, capsys):
+    code, _, err = compare(workdir, capsys, in_model=leave)
+    assert code == 2
+    assert "ended by an exit with status 0" in err and f"own.py:9 in model: {leave}" in err
+
+
+@pytest.mark.parametrize("leave", ["sys.exit()", "os._exit(0)"])
+def test_exit_in_simulated_rank_is_reported(leave, workdir, capsys):
+    code, out, _ = compare(workdir, capsys, in_rank=leave)
+    assert code == 1
+    assert "(worker) left early, with exit status 0; a rank must return from its program" in out
+
+
+@pytest.mark.multi
+@pytest.mark.parametrize("seconds", [0.3, 1.5])
+def test_ctrl_c_while_modules_are_loaded(seconds):
+    ready = "import sys; print('ready', flush=True); from geartrain.cli import main; main(sys.argv[1:])"
+    command = [sys.executable, "-c", ready, "compare", "--task", "digits", "--engine", "real", "--steps", "100000"]
+    with subprocess.Popen(
+        command,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
+    ) as program:
+        assert program.stdout.readline() == "ready\n"
+        time.sleep(seconds)
+        os.killpg(program.pid, signal.SIGINT)
+        _, err = program.communicate(timeout=60)
+    assert (program.returncode, err) == (130, "interrupted\n")
+
+
+def test_ctrl_c_that_a_native_module_would_swallow():
+    program = """
+import contextlib, signal, sys, types
+from geartrain import cli
+
+def load(words):
+    sys.modules["numpy"] = types.ModuleType("numpy")
+    sys.modules["numpy"].__spec__ = types.SimpleNamespace(_initializing=True)
+    with contextlib.suppress(KeyboardInterrupt):
+        signal.raise_signal(signal.SIGINT)
+
+cli._run = load
+cli.main([])
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (130, "interrupted\n")

@@ -1,0 +1,164 @@
+"""End-to-end tests of `compare --resume` and `--jobs` with killed and interrupted runs."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from geartrain.analysis.compare.cell import CHECKPOINT_DIR
+from geartrain.cli import main
+from geartrain.training.checkpoint.manager import latest_checkpoint
+
+GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--batch", "64", "--steps", "50"]
+GRID += ["--strategies", "synchronous,parameter_server:servers=2,peer_to_peer"]
+GRID += ["--checkpoint-every", "5", "--target-loss", "2.25", "--json"]
+
+
+def run_cli_json(capsys, *args, code=0):
+    with pytest.raises(SystemExit) as left:
+        main(args)
+    assert (left.value.code or 0) == code
+    found = json.loads(capsys.readouterr().out)
+    for row in found:
+        row.pop("out")
+    return found
+
+
+def start_compare_process(out, *args):
+    """Start the comparison in a subprocess and wait until both of its jobs are running."""
+    process = subprocess.Popen(
+        [sys.executable, "-m", "geartrain", *GRID, "--jobs", "2", "--out", str(out), *args],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
+    until = time.monotonic() + 90
+    while len({path.parent for path in out.glob(f"*/{CHECKPOINT_DIR}/step-*")}) < 2:
+        assert process.poll() is None and time.monotonic() < until, process.communicate()[1]
+        time.sleep(0.02)
+    return process
+
+
+def wait_until_gone(session):
+    """Wait until all processes of an OS session have exited. Children exit when their parent dies."""
+    until = time.monotonic() + 20
+    while subprocess.run(["ps", "-o", "pid=", "-s", str(session)], capture_output=True, text=True).stdout.split():
+        assert time.monotonic() < until
+        time.sleep(0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.multi
+def test_killed_and_resumed_grid_matches_uninterrupted(capsys, tmp_path):
+    process = start_compare_process(tmp_path / "killed")
+    os.kill(process.pid, signal.SIGKILL)
+    process.communicate()
+    wait_until_gone(process.pid)
+    unfinished = [
+        path for path in (tmp_path / "killed").iterdir() if path.is_dir() and not (path / "run.json").exists()
+    ]
+    assert any(latest_checkpoint(path / CHECKPOINT_DIR) for path in unfinished)
+    resumed = run_cli_json(capsys, "compare", "--resume", str(tmp_path / "killed"), "--json")
+    whole = run_cli_json(capsys, *GRID, "--out", str(tmp_path / "whole"))
+    assert resumed == whole
+    assert all(row["time_to_target"] and row["steps"] < 50 for row in whole)
+    for name in (row.name for row in (tmp_path / "whole").iterdir() if row.is_dir()):
+        mine, other = (tmp_path / folder / name / "steps.jsonl" for folder in ("killed", "whole"))
+        assert mine.read_text() == other.read_text()
+
+
+@pytest.mark.multi
+def test_ctrl_c_stops_all_jobs_and_keeps_partial_results(capsys, tmp_path):
+    process = start_compare_process(tmp_path, "--steps", "400", "--target-loss", "0")
+    os.kill(process.pid, signal.SIGINT)
+    out, err = process.communicate(timeout=60)
+    assert process.returncode == 130, err
+    assert [row["steps"] > 0 for row in json.loads(out)] == [True, True] and "Traceback" not in err
+    assert "1 of 3 cells did not run" in err and "stopped after" in err
+    wait_until_gone(process.pid)
+    assert len(json.loads((tmp_path / "compare.json").read_text())) == 2
+
+
+@pytest.mark.slow
+def test_parallel_jobs_give_same_results(capsys, tmp_path):
+    few = ["--strategies", "synchronous,peer_to_peer", "--steps", "3", "--checkpoint-every", "0"]
+    one = run_cli_json(capsys, *GRID, *few)
+    two = run_cli_json(capsys, *GRID, *few, "--jobs", "2")
+    assert one == two and len(one) == 2
+
+
+def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
+    few = ["--strategies", "synchronous", "--steps", "2", "--out", str(tmp_path)]
+    run_cli_json(capsys, *GRID, *few)
+    again = ["compare", "--resume", str(tmp_path)]
+    assert run_cli_json(capsys, *again, "--json", "--ranks", "2") == run_cli_json(
+        capsys, *again, "--json", "--out", str(tmp_path)
+    )
+    with pytest.raises(SystemExit) as left:
+        main([*again, "--seed", "3", "--steps", "5"])
+    err = " ".join(capsys.readouterr().err.split())
+    assert left.value.code == 2 and "--seed 3, there 0" in err and "--steps 5, there 2" in err
+
+
+def test_resume_reuses_measured_op_timings(capsys, tmp_path):
+    local = ["compare", "--task", "digits", "--ranks", "2", "--steps", "2", "--strategies", "single,synchronous"]
+    flags = [*local, "--ranks", "1", "--out", str(tmp_path), "--json"]
+    whole = run_cli_json(capsys, *flags)
+    for path in tmp_path.glob("synchronous*/run.json"):
+        path.unlink()
+    assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == whole
+
+
+USER_TASKS = """
+from geartrain.models.tasks.digits import Digits
+
+class Mine(Digits):
+    name = "mine"
+
+class Blind(Digits):
+    def metric(self, model):
+        return {}
+"""
+
+
+@pytest.mark.multi
+def test_user_task_runs_on_real_engine(capsys, workdir):
+    (workdir / "own.py").write_text(USER_TASKS)
+    flags = [
+        "compare",
+        "--task",
+        "own.py:Mine",
+        "--ranks",
+        "2",
+        "--strategies",
+        "synchronous",
+        "--steps",
+        "12",
+        "--json",
+    ]
+    real = run_cli_json(capsys, *flags, "--engine", "real", "--target-metric", "0.05", "--evaluate-every", "3")[0]
+    assert real["steps"] == 4 and real["time_to_target"] > 0 and real["metric"] > 0.05
+
+
+def test_a_metric_target_needs_a_metric(capsys, workdir):
+    (workdir / "own.py").write_text(USER_TASKS)
+    with pytest.raises(SystemExit) as left:
+        main(["compare", "--task", "own.py:Blind", "--target-metric", "0.5"])
+    assert left.value.code == 2 and "has no metric" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("strategy", ["synchronous", "local_sgd"])
+def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
+    """The run resumes from its last checkpoint with the same global batch. Later resumes keep the new size."""
+    grid = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--steps", "7", "--checkpoint-every", "5"]
+    out = ["--out", str(tmp_path), "--json"]
+    (before,) = run_cli_json(capsys, *grid, "--strategies", strategy, "--ranks", "2", *out)
+    (after,) = run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--ranks", "3", "--json")
+    assert (before["ranks"], before["steps"], after["ranks"], after["steps"]) == (2, 7, 3, 2)
+    assert after["final_loss"] == pytest.approx(before["final_loss"], rel=1e-2)
+    assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == [after]

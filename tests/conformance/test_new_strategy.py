@@ -1,0 +1,120 @@
+"""Tests that one file and one registry entry make a new strategy available everywhere."""
+
+import json
+import sys
+
+import pytest
+
+from geartrain import strategies
+from geartrain.analysis.planner import search_space
+from geartrain.analysis.planner.search import plan
+from geartrain.cli import main
+from tests import strategy_docs
+from tests.analysis.planner import builders
+from tests.conformance import test_conformance as suite
+from tests.conformance import test_resume
+
+STRATEGY_SOURCE = '''
+"""Gathered: every worker gets the gradients of all."""
+
+from dataclasses import dataclass
+
+import torch.distributed as dist
+
+from geartrain.training.authoring import BucketExchange, Paper, Requirements, Strategy, bucketed_hooks
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gathered(Strategy):
+    """Every worker gets the gradients of all, and adds them up.
+
+    Args:
+        backwards: add them up from the last worker to the first.
+
+    Costs (W - 1) M bytes per worker and step.
+
+    Use it for two workers.
+    """
+
+    name = "gathered"
+    paper = Paper(title="None", authors="a test", year=2026, venue="this file")
+    requirements = Requirements(attachable=True)
+    on_resize = "equal"
+
+    backwards: bool = False
+
+    def attach(self, ctx, loop):
+        return bucketed_hooks(ctx, loop, lambda layouts: Gathering(self, ctx), bucket_size=None, overlap=False)
+
+
+class Gathering(BucketExchange):
+    def __init__(self, strategy, ctx):
+        self.strategy, self.ctx = strategy, ctx
+
+    def start(self, flat):
+        found = [flat.new_empty(flat.shape) for _ in range(self.ctx.num_workers)]
+        dist.all_gather(found, flat, group=self.ctx.workers)
+        flat.zero_()
+        for gradient in reversed(found) if self.strategy.backwards else found:
+            flat.add_(gradient)
+'''
+
+
+@pytest.fixture(autouse=True)
+def method(monkeypatch, tmp_path):
+    """Add the strategy's module to the package and register it."""
+    (tmp_path / "gathered.py").write_text(STRATEGY_SOURCE)
+    monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(tmp_path)])
+    monkeypatch.setitem(
+        strategies.STRATEGY_REGISTRY.builtin,
+        "gathered",
+        strategies.load_entry("gathered", "an all-gather of gradients"),
+    )
+    yield
+    sys.modules.pop("geartrain.strategies.gathered")
+
+
+def test_new_strategy_passes_conformance_checks(tmp_path):
+    assert suite.variants_for_check("several_workers", 3)[-1] == "gathered"
+    suite.test_three_ranks_agree_with_one_process("gathered:backwards=true")
+    suite.test_unused_frozen_and_tied_parameters("gathered", 3)
+    suite.test_nonfinite_loss_stops_all_workers_in_same_step("gathered")
+    test_resume.test_resumed_run_matches_uninterrupted("gathered", tmp_path)
+    test_resume.test_exact_strategy_keeps_losses_after_resize("gathered", tmp_path)
+
+
+@pytest.fixture
+def run(capsys):
+    def call(command, *words):
+        with pytest.raises(SystemExit) as caught:
+            main([*command.split(), *map(str, words)])
+        assert caught.value.code == 0
+        return capsys.readouterr().out
+
+    return call
+
+
+def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
+    command = "compare --task digits --strategies synchronous,gathered --cluster ethernet-1g --ranks 2 --steps 2 --json"
+    plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))
+    assert gathered["final_loss"] == plain["final_loss"]
+    assert gathered["analytical_step_time"] is None
+    run("report", tmp_path / "run")
+    assert "gathered" in (tmp_path / "run" / "report.html").read_text()
+
+
+def test_new_strategy_is_simulated_by_predict_and_plan(run):
+    asked = "--task digits --strategies synchronous,gathered --cluster ethernet-10g --ranks 4 --json"
+    plain, gathered = json.loads(run("predict " + asked))["predictions"]
+    assert (plain["estimator"], gathered["estimator"]) == ("analytical model", "simulated")
+    assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)
+    assert gathered["step_time"] > plain["step_time"]
+    found = plan(builders.plan_request(batch=8))
+    assert "gathered" in search_space.exact_strategies()
+    assert "gathered" in [one.strategy.name for one in (found.best, *found.runners_up)]
+
+
+def test_new_strategy_appears_in_generated_docs():
+    page = strategy_docs.regenerate_page("<!-- effects --><!-- end -->\n<!-- more -->")
+    assert "`spp`, `gathered` |" in page
+    assert "## `gathered`" in page and "| `backwards` | true or false (false) | add them up from the last" in page

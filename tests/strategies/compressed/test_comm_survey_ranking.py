@@ -1,0 +1,36 @@
+"""Tests that the cost model ranks strategies as the communication survey does on its networks."""
+
+import pytest
+
+from geartrain.analysis.validation.quantities import throughput
+
+# All-reduce bandwidth, hop latency and launch overhead, as in geartrain/analysis/studies/comm-survey.toml.
+NETWORKS = {
+    "10GbE": ("1.18 GB/s", "30 us", "400 us"),
+    "100GbE TCP": ("2.3 GB/s", "30 us", "400 us"),
+    "InfiniBand": ("5.6 GB/s", "10 us", "800 us"),
+}
+BULK, PER_TENSOR, MERGED = "synchronous:bucket_size=none,overlap=false", "synchronous:bucket_size=1B", "mg_wfbp"
+
+
+def samples_per_second(strategy, wire, gpus, workload, share, alone):
+    """Return the predicted throughput of a strategy on one of the survey's networks."""
+    rate, latency, launch = NETWORKS[wire]
+    topology = {"link": {"bandwidth": rate, "latency": latency}}
+    cluster = {"base": "ethernet-10g", "topology": topology, "collectives": {"launch_overhead": launch}}
+    setting = {"cluster": cluster, "workload": workload, "ranks": gpus, "batch": gpus * share, "alone": alone}
+    return throughput(strategy=strategy, **setting)
+
+
+@pytest.mark.parametrize("gpus", [16, 32])
+@pytest.mark.parametrize("wire", NETWORKS)
+def test_merging_is_no_slower_than_per_tensor_on_resnet50(wire, gpus):
+    merged, each = (samples_per_second(text, wire, gpus, "resnet50", 64, 253.1) for text in (MERGED, PER_TENSOR))
+    assert merged >= each
+
+
+@pytest.mark.parametrize("gpus", [16, 32])
+@pytest.mark.parametrize("wire", NETWORKS)
+def test_per_tensor_is_slower_than_one_all_reduce_on_bert_large(wire, gpus):
+    each, bulk = (samples_per_second(text, wire, gpus, "bert-large:seq_len=64", 8, 49.0) for text in (PER_TENSOR, BULK))
+    assert each < bulk

@@ -1,0 +1,216 @@
+"""Tests of compression with half precision, mixed dtypes and parameters that some workers skip."""
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+
+from geartrain.common.errors import NonFiniteLossError
+from geartrain.distributed.compression.base import BucketSpec, CodecGenerators, pack_bytes, unpack_bytes
+from geartrain.distributed.compression.error_feedback import ErrorFeedback
+from geartrain.distributed.compression.qsgd import QSGDCodec
+from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
+from geartrain.distributed.compression.top_k import TopKCodec
+from geartrain.distributed.exchange.all_reduce import AllReduce
+from geartrain.distributed.exchange.compressed_strategy import CODECS
+from geartrain.distributed.exchange.gtopk_tree import GTopKTree
+from geartrain.models.tasks.data import ShardedBatches
+from geartrain.strategies import parse
+from geartrain.training.core.worker import Task
+from geartrain.training.trainer import Trainer
+from tests.conformance.cases import SIMULATED, real_engine
+from tests.conformance.harness import CLUSTER, resume, train
+from tests.conformance.tasks import CurveFitTask, InfiniteLossTask
+from tests.strategies.compressed.test_comm_survey import random_values, run_exchange
+
+HALF_DTYPES = [torch.bfloat16, torch.float16]
+STRATEGIES = [
+    "top_k:density=0.3",
+    "top_k:density=0.3,bucket_size=1B,feedback=none",
+    "gtop_k:density=0.3",
+    "gtop_k:density=0.3,bucket_size=64B,overlap=false",
+    "powersgd:rank=1,min_ratio=0.0",
+    "powersgd:rank=2,min_ratio=0.0,bucket_size=1B,warm_start=false,error_feedback=false",
+    "qsgd",
+    "terngrad",
+    "terngrad:scaler=own",
+    "sign_sgd",
+    "sign_sgd:kind=majority",
+    "mg_wfbp",
+    "compressed:codec=fp16,error_feedback=true",
+    "compressed:codec=bf16,error_feedback=true",
+    "compressed:codec=random_k,density=0.3",
+]
+
+
+class MixedDtypeModel(nn.Module):
+    """Model with parameters of three dtypes, and one parameter whose use depends on the input."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.wide = nn.Parameter(torch.full((3, 4), 0.5, dtype=torch.float64))
+        self.some = nn.Parameter(torch.full((5, 3), 0.25))
+        self.narrow = nn.Parameter(torch.full((3, 3), 0.5, dtype=torch.bfloat16))
+        self.empty = nn.Parameter(torch.empty(0))
+        self.last = nn.Parameter(torch.full((3, 7), 0.5))
+
+    def forward(self, inputs):
+        total = self.wide.square().sum().float() + self.narrow.float().square().sum() + self.last.square().sum()
+        total = total + self.empty.sum()
+        return inputs.mean() * total + (16 * self.some.square().sum() if inputs.mean() > 0.5 else 0)
+
+
+@dataclass(frozen=True)
+class MixedDtypeTask(Task):
+    name = "uneven"
+    source = "made for tests"
+
+    def model(self, seed):
+        return MixedDtypeModel()
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=0.01)
+
+    def loss(self, model, batch):
+        return model(batch.inputs)
+
+    def metric(self, model):
+        return {}
+
+    def batches(self, rank, num_workers, batch, seed):
+        inputs = torch.tensor([0.25, 1.0]).repeat(2 * num_workers)
+        return ShardedBatches(inputs, inputs, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+
+
+@pytest.mark.parametrize("workers", [2, 3, 5, 16])
+@pytest.mark.parametrize("text", STRATEGIES)
+def test_workers_agree_with_mixed_dtypes_and_unused_parameter(text, workers):
+    results = train(SIMULATED, parse(text), MixedDtypeTask(), workers, steps=3, batch=workers)
+    first = results[0]["weights"]
+    for result in results[1:]:
+        assert all(torch.equal(a, b) for a, b in zip(first, result["weights"], strict=True))
+    assert all(tensor.isfinite().all() for tensor in first)
+    assert not torch.equal(first[1], MixedDtypeModel().some)
+
+
+@pytest.mark.parametrize("text", STRATEGIES)
+def test_mixed_dtype_run_resumes_exactly(text):
+    whole, saved = (train(SIMULATED, parse(text), MixedDtypeTask(), 3, steps=steps) for steps in (4, 2))
+    rest = resume(SIMULATED, parse(text), MixedDtypeTask(), 3, steps=2, saved=saved)
+    for mine, other in zip(rest, whole, strict=True):
+        assert all(torch.equal(a, b) for a, b in zip(mine["weights"], other["weights"], strict=True))
+
+
+@dataclass(frozen=True)
+class LastIsMatrix(InfiniteLossTask):
+    """Task whose non-finite flag is the first element of a matrix."""
+
+    name = "last_is_matrix"
+
+    def model(self, seed):
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(seed)
+            return nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 2, bias=False))
+
+
+@pytest.mark.parametrize("workers", [2, 5])
+@pytest.mark.parametrize("text", STRATEGIES)
+def test_nonfinite_flag_in_matrix_stops_all_workers(text, workers):
+    ends = {}
+
+    def main(ctx):
+        try:
+            ends[ctx.rank] = training(ctx)["stopped"]
+        except NonFiniteLossError as error:
+            ends[ctx.rank] = error.step
+
+    training = Trainer(strategy=parse(text), task=LastIsMatrix(rank=1, step=2), steps=5, batch=2 * workers)
+    SIMULATED.run(main, CLUSTER, workers=workers)
+    assert ends == dict.fromkeys(range(workers), 2)
+
+
+# Half precision
+
+
+@pytest.mark.parametrize("dtype", [*HALF_DTYPES, torch.float64])
+@pytest.mark.parametrize("density", [0.05, 0.055])
+def test_gtop_k_sends_an_even_or_odd_number_of_pairs_of_any_type(dtype, density):
+    gradients = [(8 * random_values(seed, 200)).round().to(dtype) for seed in range(3)]
+    results = run_exchange(GTopKTree(), ErrorFeedback(inner=TopKCodec(density=density)), gradients)
+    total = results[0][0][0]
+    assert all(torch.equal(totals[0], total) for totals, _ in results)
+    missing = sum(gradients) - total - sum(state["residual"] for _, state in results)
+    assert total.count_nonzero() > 0 and not missing[total == 0].any()
+
+
+@pytest.mark.parametrize("dtype", HALF_DTYPES)
+@pytest.mark.parametrize("codec", ["fp16", "bf16"])
+def test_cast_codec_preserves_half_precision_gradients(dtype, codec):
+    gradients = [(8 * random_values(seed, 200)).round().to(dtype) for seed in range(2)]
+    results = run_exchange(AllReduce(), ErrorFeedback(inner=CODECS[codec]), gradients)
+    for totals, state in results:
+        assert torch.equal(totals[0], sum(gradients)) and not state["residual"].any()
+
+
+@pytest.mark.parametrize("dtype", HALF_DTYPES)
+@pytest.mark.parametrize(
+    "codec", [QSGDCodec(levels=127), TernGradCodec(), SharedTernGradCodec()], ids=lambda codec: codec.name
+)
+def test_stochastic_codecs_are_unbiased_in_half_precision(codec, dtype):
+    """With very different magnitudes, small values must not be rounded up too often."""
+    flat, count = BucketSpec((1000,), dtype, torch.device("cpu")), 400
+    x = (random_values(4, 1000).sign() * torch.logspace(-3, 0, 1000)).to(dtype)
+    draws, mean, out = (
+        CodecGenerators(torch.Generator().manual_seed(1), torch.Generator()),
+        torch.zeros(1000),
+        x.clone(),
+    )
+    for _ in range(count):
+        payload, _ = codec.encode(x, flat, {}, draws, codec.local_scales(x, flat, {}))
+        codec.decode(payload, flat, out)
+        mean += out.float() / count
+    small = x.abs() < 0.03
+    assert (mean[small] * x[small].sign()).sum() == pytest.approx(x[small].abs().float().sum().item(), rel=0.1)
+
+
+@pytest.mark.parametrize("scale", [0.0, 1e-6])
+@pytest.mark.parametrize("dtype", [*HALF_DTYPES, torch.float32])
+def test_qsgd_keeps_tiny_values_small(dtype, scale):
+    flat = BucketSpec((600,), dtype, torch.device("cpu"))
+    x = (scale * random_values(4, 600)).to(dtype)
+    out = torch.ones_like(x)
+    QSGDCodec().decode(
+        QSGDCodec().encode(x, flat, {}, CodecGenerators(torch.Generator(), torch.Generator()))[0], flat, out
+    )
+    assert out.float().norm() <= 4 * x.float().norm()
+
+
+def test_unpacked_tensors_are_views_of_packed_buffer():
+    parts = (torch.tensor([1.5, -2.0, 3.0], dtype=torch.bfloat16), torch.tensor([3, 4, 5], dtype=torch.int32))
+    row = pack_bytes(parts)
+    views = unpack_bytes(row, parts)
+    assert all(torch.equal(a, b) for a, b in zip(views, parts, strict=True))
+    row.zero_()
+    assert not any(view.any() for view in views)
+
+
+@pytest.mark.parametrize("dtype", HALF_DTYPES)
+@pytest.mark.parametrize("text", STRATEGIES)
+def test_half_precision_model_learns(text, dtype):
+    rate = 0.001 if "majority" in text else 0.05
+    results = train(SIMULATED, parse(text), CurveFitTask(dtype, rate, linear=True), 2, steps=20, batch=12)
+    assert torch.tensor(results[0]["losses"][-4:]).mean() < 0.9 * torch.tensor(results[0]["losses"][:4]).mean()
+    assert all(torch.equal(a, b) for a, b in zip(results[0]["weights"], results[1]["weights"], strict=True))
+
+
+@pytest.mark.multi
+@pytest.mark.parametrize("text", ["gtop_k:density=0.3", "powersgd:rank=1,min_ratio=0.0", "terngrad"])
+def test_half_precision_real_run_matches_simulation(text):
+    real, simulated = (
+        train(engine, parse(text), CurveFitTask(torch.bfloat16, 0.01, linear=True), 2, steps=3, batch=12)
+        for engine in (real_engine(), SIMULATED)
+    )
+    assert all(torch.equal(a, b) for a, b in zip(real[0]["weights"], real[1]["weights"], strict=True))
+    for mine, other in zip(real[0]["weights"], simulated[0]["weights"], strict=True):
+        torch.testing.assert_close(mine, other, rtol=0.02, atol=0.02)

@@ -1,0 +1,55 @@
+"""Helpers that time local-update rounds on meta tensors, at a chosen all-reduce to compute ratio."""
+
+from geartrain.analysis.validation.quantities import resolve_cluster, synthetic_workload
+from geartrain.distributed import cost_terms
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.strategies import parse
+from geartrain.training.trainer import Trainer
+
+NUMEL = 4_000_000
+BATCH = 64
+
+
+def cluster(ratio, workers=4, nodes=()):
+    """A cluster on which an all-reduce takes `ratio` times as long as a step of `workload()` on `workers` workers."""
+    fast = resolve_cluster({"base": "ethernet-10g", "topology": {"link": {"latency": "0 us", "bandwidth": "10 GB/s"}}})
+    seconds, _ = cost_terms.backend_all_reduce_cost(Placement(fast, workers), NUMEL, workload())
+    rate = 10e9 * seconds / (ratio * local_step_time(fast, workers))
+    wire = {"latency": "0 us", "bandwidth": f"{rate / 1e3!r} kB/s"}
+    changed = {"base": "ethernet-10g", "topology": {"link": wire}}
+    return resolve_cluster({**changed, "overrides": {"nodes": list(nodes)}} if nodes else changed)
+
+
+def workload(tensors=1):
+    """Return a compute-heavy workload with few tensors, for which merging models is almost free."""
+    return synthetic_workload({"parameters": NUMEL, "tensors": tensors, "forward": "50 GFLOP"})
+
+
+def local_step_time(place_cluster, workers=4):
+    """Return one worker's compute time per step, t_c, in seconds."""
+    return parse("single").cost(workload(), Placement(place_cluster, 1), BATCH // workers).step_time
+
+
+def simulate(text, place_cluster, workers=4, rounds=3, tensors=1):
+    """Simulate some rounds and return the run's record."""
+    steps, task = rounds * parse(text).cycle_steps, WorkloadTask(workload(tensors))
+    training = Trainer(strategy=parse(text), task=task, steps=steps, batch=BATCH, evaluate=False)
+    return SimulatedEngine(Roofline()).run(training, place_cluster, workers=workers, meta=True)
+
+
+def round_time(text, place_cluster, workers=4, tensors=1):
+    """Return the duration of the last round in seconds."""
+    cycle, record = parse(text).cycle_steps, simulate(text, place_cluster, workers, tensors=tensors)
+    ends = [max(log.steps[index].end for log in record.logs) for index in (-1 - cycle, -1)]
+    return ends[1] - ends[0]
+
+
+def wait_times(text, place_cluster, workers):
+    """Return the seconds that each worker waited for others during the last round."""
+    record = simulate(text, place_cluster, workers)
+    last = parse(text).cycle_steps
+    return [sum(step.times.wait for step in rank.steps[-last:]) for rank in break_down_run(record).ranks]
