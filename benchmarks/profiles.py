@@ -8,8 +8,9 @@
     other kernels    bytes / memory rate
     each of them     FIXED more; and HOST seconds of the host before it
 
-SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples (geartrain/analysis/studies/universal-perf.toml holds
-them against other batches, devices and models), HOST on the recommendation model of `geartrain.analysis.studies.dlrm`.
+SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples
+(geartrain/analysis/studies/universal-perf.toml holds them against other batches, devices and models), HOST on the
+recommendation model of `geartrain.analysis.studies.dlrm`.
 
 Source: peaks, caches and steps measured by the code of Lin and others (2024, arXiv 2404.12674), as they stand in
 `geartrain.analysis.validation`; data sheets for what they did not measure.

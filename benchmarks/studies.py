@@ -2,7 +2,8 @@
 
     python benchmarks/studies.py
 
-Writes docs/images/studies/*.svg; nothing is measured. What was read in papers comes from geartrain/analysis/studies/*.toml.
+Writes docs/images/studies/*.svg; nothing is measured. What was read in papers comes from
+geartrain/analysis/studies/*.toml.
 """
 
 from __future__ import annotations

@@ -175,8 +175,8 @@ def script(tmp_path, monkeypatch):
     path.write_text("")
     given = {}
 
-    def launch(name, args, *, ranks, patience, module, max_restarts):
-        given.update(args=list(args), ranks=ranks, patience=patience, max_restarts=max_restarts)
+    def launch(name, args, *, ranks, timeout, module, max_restarts):
+        given.update(args=list(args), ranks=ranks, timeout=timeout, max_restarts=max_restarts)
         print("the script's output")
         if "error" in given:
             raise given["error"]
@@ -200,7 +200,7 @@ def test_arguments_after_script_are_passed_through(script, capsys):
     path, given = script
     rest = ["--ranks", "7", "--json", "--", "-x", "--trace=a", "b c"]
     assert run_cli(capsys, "run", "--ranks", "3", path, *rest)[0] == 0
-    assert given == {"args": rest, "ranks": 3, "patience": 8.0, "max_restarts": 0}
+    assert given == {"args": rest, "ranks": 3, "timeout": 8.0, "max_restarts": 0}
 
 
 def test_json_mode_redirects_script_output_to_stderr(script, capfd):

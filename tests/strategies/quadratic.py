@@ -55,7 +55,7 @@ class Quadratic(Task):
     def metric(self, model: nn.Module) -> dict[str, float]:
         return {}
 
-    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "Own":
+    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "QuadraticBatches":
         return QuadraticBatches(self, rank)
 
 

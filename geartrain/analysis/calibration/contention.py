@@ -196,7 +196,7 @@ def fit_contention(
         for spec in trials_by_rank[0][0].with_all_reduce
     }
     lost_compute = statistics.median(
-        statistics.fmean(rank_trial.beside[0] - rank_trial.beside[1] * round_time for rank_trial in trial)
+        statistics.fmean(rank_trial.overlapped[0] - rank_trial.overlapped[1] * round_time for rank_trial in trial)
         for trial, round_time in pairs
     )
     sharing = HostContention(

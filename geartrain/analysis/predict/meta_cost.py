@@ -98,7 +98,7 @@ class _MetaTrainingProgram:
         # The proxy model hides its own tensors, so only the strategy's are tracked.
         with region_cache_disabled(), AllocationTracker() as footprint:
             owned_grad_bytes = self._train(ctx, footprint)
-        return footprint.most, owned_grad_bytes
+        return footprint.peak_bytes, owned_grad_bytes
 
     def _train(self, ctx: Context, footprint: AllocationTracker | None = None) -> int:
         worker: Any = self.strategy.bind(ctx, self.task)

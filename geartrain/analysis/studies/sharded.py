@@ -5,10 +5,10 @@
     with reshard    max(B, G) + (L - 2) max(B, S + G) + max(B, S) + S    backward all-gathers again
 
 F and B are a layer's forward and backward times, G its parameter all-gather and S its gradient reduce-scatter.
-Collective times come from the standard model (`geartrain.perf.comm.transfer_times`). With TP degree m, each data-parallel
-group is m times smaller and carries 1/m of the bytes, m groups share the links, and four activation all-reduces per
-layer block compute. Pipeline parallelism splits the model into stages. Hybrid sharding all-gathers within a node and
-all-reduces gradient shards between nodes.
+Collective times come from the standard model (`geartrain.perf.comm.transfer_times`). With TP degree m, each
+data-parallel group is m times smaller and carries 1/m of the bytes, m groups share the links, and four activation
+all-reduces per layer block compute. Pipeline parallelism splits the model into stages. Hybrid sharding all-gathers
+within a node and all-reduces gradient shards between nodes.
 
 Source: derived for the workload measured by Fernandez and others, 2024, arXiv 2411.13055. Simplifications: the
 embedding and LM head are spread evenly over the layers, sends between stages take no time, a pipeline all-gathers once

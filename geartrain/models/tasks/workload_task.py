@@ -4,8 +4,8 @@ Its proxy model lives on the meta device and has the workload's parameter names,
 charge each layer's cost, and gradients become ready in the same order and at the same times as in the real model. The
 optimizer charges the update without running operators, so nothing is counted twice.
 
-By default, the backward pass is recorded once and replayed (`geartrain.models.tasks.backward_recording`). This gives bit-identical
-times in a quarter of the real time, so a thousand ranks run in seconds.
+By default, the backward pass is recorded once and replayed (`geartrain.models.tasks.backward_recording`). This gives
+bit-identical times in a quarter of the real time, so a thousand ranks run in seconds.
 """
 
 from __future__ import annotations

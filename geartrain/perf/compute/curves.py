@@ -65,9 +65,9 @@ class MatmulFit:
         overhead: Fixed time in seconds.
     """
 
-    rate: Annotated[float, Field(gt=0, le=FLOPS.most)]
+    rate: Annotated[float, Field(gt=0, le=FLOPS.max_value)]
     halves: tuple[_Extent, _Extent, _Extent]
-    overhead: Annotated[float, Field(ge=0, le=TIME.most)]
+    overhead: Annotated[float, Field(ge=0, le=TIME.max_value)]
 
     def __post_init__(self) -> None:
         if not (self.rate > 0 and len(self.halves) == 3 and min(*self.halves, self.overhead) >= 0):

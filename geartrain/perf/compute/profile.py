@@ -151,8 +151,8 @@ class _ProfileFile:
     queued: bool
     errors: Mapping[KernelClass, tuple[int, float, float]]
     origins: Mapping[str, str]
-    cache: Annotated[int, Field(ge=1, le=SIZE.most)] | None
-    cache_rate: Annotated[float, Field(ge=BANDWIDTH.least, le=BANDWIDTH.most)] | None
+    cache: Annotated[int, Field(ge=1, le=SIZE.max_value)] | None
+    cache_rate: Annotated[float, Field(ge=BANDWIDTH.min_value, le=BANDWIDTH.max_value)] | None
     device: Device
     curves: Mapping[KernelClass, tuple[tuple[Amount, Seconds], ...]]
     fits: Mapping[str, MatmulFit]

@@ -25,7 +25,7 @@ _FORMAT = "geartrain times 1"
 MAX_TIMING_FILE_BYTES = 2**28
 """Size limit of a timing table or profile file (an arbitrary choice)."""
 
-Seconds = Annotated[float, Field(ge=0, le=TIME.most)]
+Seconds = Annotated[float, Field(ge=0, le=TIME.max_value)]
 """A time in seconds as stored in files, with range validation."""
 Amount = Annotated[float, Field(ge=0, le=1e30)]
 """FLOP or bytes of an operation."""

@@ -1,7 +1,7 @@
 """The per-rank log that every engine records: transfers, blocked intervals, spans and steps.
 
-A `RankLog` holds raw events. `geartrain.perf.trace.breakdown` combines the logs of all ranks to divide blocked time into
-communication and waiting for slower ranks.
+A `RankLog` holds raw events. `geartrain.perf.trace.breakdown` combines the logs of all ranks to divide blocked time
+into communication and waiting for slower ranks.
 """
 
 from __future__ import annotations

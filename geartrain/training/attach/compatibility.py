@@ -81,6 +81,6 @@ def _attachable_strategy_names(strategy_cls: Any) -> list[str]:
     return sorted(
         {
             *subclass_names,
-            *([strategy_cls.name] if strategy_cls.needs.attachable and hasattr(strategy_cls, "name") else []),
+            *([strategy_cls.name] if strategy_cls.requirements.attachable and hasattr(strategy_cls, "name") else []),
         }
     )

@@ -34,11 +34,11 @@ def test_each_point_matches_the_ring_formula():
 
 
 def test_weak_and_strong_scaling_set_the_batch_size():
-    weak_scaling = [point.predictions[0].question for point in sweep_small_model("ranks=2..8").points]
+    weak_scaling = [point.predictions[0].spec for point in sweep_small_model("ranks=2..8").points]
     assert [(item.ranks, item.batch) for item in weak_scaling] == [(2, 16), (4, 32), (8, 64)]
-    strong = [point.predictions[0].question for point in sweep_small_model("ranks=2..8", weak_scaling=False).points]
+    strong = [point.predictions[0].spec for point in sweep_small_model("ranks=2..8", weak_scaling=False).points]
     assert [(item.ranks, item.batch) for item in strong] == [(2, 32), (4, 32), (8, 32)]
-    both = [point.predictions[0].question for point in sweep_small_model("batch_per_worker=1,2", "ranks=2,4").points]
+    both = [point.predictions[0].spec for point in sweep_small_model("batch_per_worker=1,2", "ranks=2,4").points]
     assert [(item.ranks, item.batch) for item in both] == [(2, 2), (4, 4), (2, 4), (4, 8)]
 
 

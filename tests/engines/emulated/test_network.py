@@ -114,7 +114,7 @@ def test_delays_are_added_and_measured(station, tmp_path):
     assert network.info.delay_method in ("netem", "relay")
     ((_, _, asked, got),) = network.info.pings
     assert asked == 4e-3
-    assert 3.8e-3 <= got.least <= 5e-3
+    assert 3.8e-3 <= got.minimum <= 5e-3
     assert measure_stream(station, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
 
 
@@ -124,13 +124,13 @@ def test_each_pair_of_a_matrix_has_its_delay(station):
     pings = build(station, Matrix(bandwidth=rates, latency=latencies), 3, count=3).info.pings
     assert {asked for _, _, asked, _ in pings} == {3e-3, 10e-3, 20e-3}
     for _, _, asked, got in pings:
-        assert asked * 0.95 <= got.least <= asked * 1.1 + 0.5e-3
+        assert asked * 0.95 <= got.minimum <= asked * 1.1 + 0.5e-3
 
 
 def test_negligible_delay_is_not_emulated(station):
     network = build(station, Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="50 us")), 2)
     assert network.info.delay_method == "nothing"
-    assert network.info.pings[0][3].least < 1e-3
+    assert network.info.pings[0][3].minimum < 1e-3
 
 
 def test_equal_plans_share_a_network(station):

@@ -24,7 +24,7 @@ class FullBatchQuadratic(Quadratic):
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return (batch.targets / 2 * (model.x - batch.inputs).square()).sum()
 
-    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "Always":
+    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "ConstantBatches":
         return ConstantBatches(self, rank)
 
 

@@ -86,7 +86,8 @@ _UNITS: Memo[Units] = Memo(64)
 
 @dataclass(frozen=True, eq=False)
 class Shards:
-    """A workload whose parameters are shared out on a placement; `sharding` as in `geartrain.distributed.parallel.layout`.
+    """A workload whose parameters are shared out on a placement; `sharding` as in
+    `geartrain.distributed.parallel.layout`.
 
     Attributes:
         workload: with a worker's part of each linear map.

@@ -42,7 +42,8 @@ from geartrain.perf.workload.tp_sharding import shard_workload, tp_all_reduce_si
 
 @dataclass(frozen=True, eq=False)
 class Pipelines:
-    """A workload cut into stages, on copies of one pipeline; `staging` as in `geartrain.distributed.parallel.schedule_actions`.
+    """A workload cut into stages, on copies of one pipeline; `staging` as in
+    `geartrain.distributed.parallel.schedule_actions`.
 
     Attributes:
         whole: the workload as one worker alone has it.

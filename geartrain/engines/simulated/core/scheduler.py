@@ -47,7 +47,7 @@ FREE_CLOCK_READS = 10_000
 """Number of `ctx.clock` reads at one instant after which reads start to take time (heuristic)."""
 
 
-ErrorFactory = Callable[[BaseException | None, "Activity | None"], BaseException]
+ErrorFactory = Callable[[BaseException | None, "SimThread | None"], BaseException]
 """Callback that builds the exception for a failed run.
 
 It receives (error, thread) if a thread raised, (None, thread) if a thread is blocked on something outside the
