@@ -136,7 +136,7 @@ class _Charge(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, costs: _GroupCosts, signal: Tensor, *parameters: Tensor) -> Tensor:
-        ctx.works = costs
+        ctx.costs = costs
         # Only their shapes are used, so they need not be saved for backward.
         ctx.shapes = [p.shape if p.requires_grad else None for p in parameters]
         for op_cost in costs.forward:
@@ -145,10 +145,10 @@ class _Charge(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *outputs: Any) -> tuple[Tensor | None, ...]:
-        for op_cost in ctx.works.backward:
+        for op_cost in ctx.costs.backward:
             charge(op_cost)
         output: Tensor = outputs[0]
-        input_grad = None if ctx.works.first else output  # a gradient of the start would cost an addition per step
+        input_grad = None if ctx.costs.first else output  # a gradient of the start would cost an addition per step
         # `torch.empty` because `empty_like` takes twenty times as long on the meta device.
         grads = (torch.empty(s, dtype=output.dtype, device="meta") if s is not None else None for s in ctx.shapes)
         return (None, input_grad, *grads)

@@ -25,7 +25,7 @@ def test_every_paper_has_a_page_and_its_command(paper):
     text = (STUDIES / f"{paper}.md").read_text(encoding="utf-8")
     assert f"geartrain validate --only {paper}\n" in text
     names = re.findall(r"`(geartrain\.[\w.]+)`", text)
-    assert names and all((ROOT / "/".join(name.split(".")[:3])).with_suffix(".py").exists() for name in names), names
+    assert names and all((ROOT / "/".join(name.split(".")[:4])).with_suffix(".py").exists() for name in names), names
     assert pictures(paper)
 
 

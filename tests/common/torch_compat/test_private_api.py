@@ -56,7 +56,7 @@ def test_torch_dependency_is_capped_at_newest_tested_version():
 def test_renamed_collectives_are_imported_from_torch_compat():
     """`from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single`, not those of `dist`."""
     named = re.compile(r"\bdist\.(all_gather|reduce_scatter)_single\b")
-    sources = [path for path in (ROOT / "geartrain").rglob("*.py") if path.parent.name != "torch_private"]
+    sources = [path for path in (ROOT / "geartrain").rglob("*.py") if path.parent.name != "torch_compat"]
     assert [path.name for path in sources if named.search(path.read_text())] == []
 
 

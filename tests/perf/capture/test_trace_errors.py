@@ -94,7 +94,7 @@ def test_cpu_tensor_created_in_forward_is_traceable():
 
 
 def test_error_in_user_loss_names_its_line():
-    with pytest.raises(TaskError, match=r'test_untraceable.py:\d+: ".*loss.*" takes a number out of a tensor'):
+    with pytest.raises(TaskError, match=r'test_trace_errors.py:\d+: ".*loss.*" takes a number out of a tensor'):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda loss: float(loss.sum()), name="mine", source="-")
 
 

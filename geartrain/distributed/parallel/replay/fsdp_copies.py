@@ -67,7 +67,7 @@ def _empty(*shape: int, dtype: torch.dtype) -> Tensor:
 def _seen(run: Callable[[], None]) -> OpCostSequence:
     with uncharged(), torch.no_grad(), _CopyOpRecorder() as operations:
         run()
-    return OpCostSequence(tuple(operations.works))
+    return OpCostSequence(tuple(operations.op_costs))
 
 
 class _CopyOpRecorder(DispatchMode):
