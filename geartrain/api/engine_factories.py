@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from geartrain.api.run import ROOFLINE, Run, distinct_local_batch_sizes, resolve_compute_model
+from geartrain.api.run_config import ROOFLINE, RunConfig, distinct_local_batch_sizes, resolve_compute_model
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.units import format_time
@@ -63,7 +63,7 @@ class SimulatedEngineFactory:
         resume: Load the timings from that file.
     """
 
-    def __init__(self, runs: Sequence[Run], timings_file: Path | None, resume: bool) -> None:
+    def __init__(self, runs: Sequence[RunConfig], timings_file: Path | None, resume: bool) -> None:
         self._task, self._timings_file = runs[0].task, timings_file
         # Local batches differ by one sample if the batch does not divide evenly. The baseline uses the full batch.
         self._batch_sizes = sorted(

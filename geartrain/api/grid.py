@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from geartrain.analysis.compare.grid import Grid
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
-from geartrain.api.run import Run, trace_task
+from geartrain.api.run_config import RunConfig, trace_task
 from geartrain.common.errors import ConfigurationError, RunError, TaskError
 from geartrain.common.read import track_input_files
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
@@ -59,7 +59,7 @@ class GridOptions:
     cli_options: Mapping[str, Any] = field(default_factory=dict)
 
 
-def build_grid(make_runs: Callable[[], Sequence[Run]], options: GridOptions) -> Grid:
+def build_grid(make_runs: Callable[[], Sequence[RunConfig]], options: GridOptions) -> Grid:
     """Build a grid of runs that differ only in cluster, worker count and strategy.
 
     Args:
@@ -72,7 +72,7 @@ def build_grid(make_runs: Callable[[], Sequence[Run]], options: GridOptions) -> 
         return replace(_grid_from_runs(make_runs(), options), files=files)
 
 
-def _grid_from_runs(runs: Sequence[Run], options: GridOptions) -> Grid:
+def _grid_from_runs(runs: Sequence[RunConfig], options: GridOptions) -> Grid:
     first = runs[0]
     task = first.task or _as_meta_task(first)
     clusters = _unique(run.cluster for run in runs)
@@ -112,7 +112,7 @@ def _grid_from_runs(runs: Sequence[Run], options: GridOptions) -> Grid:
     )
 
 
-def _as_meta_task(run: Run) -> Task:
+def _as_meta_task(run: RunConfig) -> Task:
     """Wrap the run's workload as a task that runs on meta tensors."""
     assert run.workload is not None, "a run has a workload or a task"
     return WorkloadTask(run.workload)
@@ -127,14 +127,14 @@ def _unique(values: Iterable[_Value]) -> list[_Value]:
     return unique_values
 
 
-def _num_parallel_jobs(run: Run, options: GridOptions, model_bytes: int) -> int:
+def _num_parallel_jobs(run: RunConfig, options: GridOptions, model_bytes: int) -> int:
     """Return how many runs to execute in parallel, assuming that each needs twice `model_bytes` of memory."""
     if options.jobs is not None:
         return options.jobs
     return max_parallel_runs(2 * model_bytes) if run.engine == "simulated" else 1
 
 
-def _validate_and_size_models(run: Run, task: Task, batches: Mapping[int, int], options: GridOptions) -> int:
+def _validate_and_size_models(run: RunConfig, task: Task, batches: Mapping[int, int], options: GridOptions) -> int:
     """Validate the options and return the bytes that the model replicas of one run need.
 
     Raises:
@@ -159,7 +159,7 @@ def _validate_and_size_models(run: Run, task: Task, batches: Mapping[int, int], 
     )
 
 
-def _num_steps(run: Run, strategies: Sequence[Strategy], options: GridOptions) -> int:
+def _num_steps(run: RunConfig, strategies: Sequence[Strategy], options: GridOptions) -> int:
     if options.steps is not None:
         return options.steps
     if run.workload:
@@ -176,7 +176,7 @@ def _num_steps(run: Run, strategies: Sequence[Strategy], options: GridOptions) -
 
 
 def _make_engine_factory(
-    runs: Sequence[Run], options: GridOptions
+    runs: Sequence[RunConfig], options: GridOptions
 ) -> RealEngineFactory | SimulatedEngineFactory | EmulatedEngineFactory:
     first = runs[0]
     if first.engine == "real":

@@ -15,12 +15,12 @@ from geartrain.analysis.planner.export import PlanInputNames, as_command, as_jso
 from geartrain.analysis.planner.predictor import ProgressFn
 from geartrain.analysis.planner.request import Candidate, Plan, PlanRequest
 from geartrain.analysis.planner.search import plan as find_plan
-from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.table import LEGEND, format_number, predictions_table
+from geartrain.analysis.predict.prediction import LEGEND, Prediction, format_number, predictions_table
 from geartrain.analysis.report.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, ProgressUpdate
-from geartrain.api.run import DEFAULT_BATCH_PER_WORKER, Run, to_run_specs
+from geartrain.api.run import Run, to_run_specs
+from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
 from geartrain.api.user_args import ClusterLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.flag_names import use_argument_names

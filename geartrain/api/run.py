@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, get_args
+from typing import TYPE_CHECKING
 
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.predictions import predict_one, with_explanation
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.api import user_args
+from geartrain.api.run_config import (
+    MEASURED,
+    RunConfig,
+    default_compute,
+    distinct_local_batch_sizes,
+    resolve_compute_model,
+    trace_task,
+    validate_batch_size,
+)
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.flag_names import use_argument_names
-from geartrain.common.resource_limits import check_int_range
-from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.load import LOCAL as LOCAL
-from geartrain.perf.compute.compute import ComputeModel, parse_compute
+from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy
@@ -27,17 +34,9 @@ if TYPE_CHECKING:
     from geartrain.analysis.compare.runner import Comparison
     from geartrain.api.progress import ProgressOption
 
-DEFAULT_BATCH_PER_WORKER = 32
-"""Default local batch size. The default global batch is this times the run's own worker count."""
-
-MEASURED = "measured"
-ROOFLINE = "roofline"
-
-EngineName = Literal["emulated", "real", "simulated"]
-
 
 @dataclass(frozen=True, kw_only=True, init=False, repr=False)
-class Run:
+class Run(RunConfig):
     """A training run, defined by a model, a cluster, a strategy and a number of workers.
 
     Arguments accept names, objects and, where applicable, file paths. They are validated on construction, except that
@@ -65,71 +64,6 @@ class Run:
         Run(workload='resnet50', cluster='ethernet-10g', strategy='synchronous', workers=2, batch=64)
     """
 
-    workload: Workload | None
-    task: Task | None = field(hash=False)  # user-defined tasks may be unhashable
-    cluster: Cluster
-    strategy: Strategy
-    workers: int
-    batch: int
-    engine: EngineName
-    compute: str | ComputeModel | None
-
-    @use_argument_names()
-    def __init__(
-        self,
-        *,
-        workers: int,
-        workload: WorkloadLike | None = None,
-        task: TaskLike | None = None,
-        cluster: ClusterLike = LOCAL,
-        strategy: StrategyLike | None = None,
-        batch: int | None = None,
-        engine: str = "simulated",
-        compute: str | ComputeModel | None = None,
-        batch_split: str | None = None,
-    ) -> None:
-        if (task is None) == (workload is None):
-            raise ConfigurationError("give either --task or --workload, e.g. --task digits or --workload resnet50")
-        workers = user_args.resolve_worker_count(workers)
-        if strategy is None:
-            strategy = "single" if workers == 1 else "synchronous"
-        values = {
-            "workload": None if workload is None else user_args.resolve_workload(workload),
-            "task": None if task is None else user_args.resolve_task(task),
-            "cluster": user_args.resolve_cluster(cluster, batch_split),
-            "strategy": user_args.resolve_strategy(strategy),
-            "workers": workers,
-            "batch": DEFAULT_BATCH_PER_WORKER * workers if batch is None else _validate_batch_size(batch),
-            "engine": engine,
-            "compute": compute,
-        }
-        for name, value in values.items():
-            object.__setattr__(self, name, value)
-        _check_engine(self)
-        if compute is None and engine == "simulated":
-            object.__setattr__(self, "compute", default_compute(self.task, self.cluster))
-        elif compute is not None and not (compute == MEASURED and self.task):
-            resolve_compute_model(compute)  # validate early
-
-    @property
-    def subject(self) -> str:
-        """The name of the workload or task, with its options."""
-        return self.workload.name if self.workload else user_args.format_task(self.task)
-
-    def __repr__(self) -> str:
-        arguments = {
-            "workload" if self.workload else "task": self.subject,
-            "cluster": self.cluster.name,
-            "strategy": str(self.strategy),
-            "workers": self.workers,
-            "batch": self.batch,
-        }
-        if self.engine != "simulated":
-            arguments["engine"] = self.engine
-        if self.compute is not None and str(self.compute) != default_compute(self.task, self.cluster):
-            arguments["compute"] = str(self.compute)
-        return f"Run({', '.join(f'{name}={value!r}' for name, value in arguments.items())})"
-
     def to_spec(self) -> RunSpec:
         """Return the `RunSpec` used by `predict`, `sweep` and `plan`, with workload and compute model resolved."""
         return to_run_specs([self])[0]
@@ -146,7 +80,7 @@ class Run:
             >>> Run(task="digits", cluster="ethernet-1g", workers=2).train(steps=20).results[0].steps
             20
         """
-        from geartrain.api.compare import train_single_run  # avoids a circular import
+        from geartrain.api.execution import train_single_run  # slow to import
 
         return train_single_run(self, steps=steps, seed=seed, out=out, progress=progress)
 
@@ -187,7 +121,7 @@ def expand_runs(
         raise ConfigurationError(
             "--batch is the total over all workers, --batch-per-worker that of each: give one of them"
         )
-    local_batch = None if batch_per_worker is None else _validate_batch_size(batch_per_worker)
+    local_batch = None if batch_per_worker is None else validate_batch_size(batch_per_worker)
     strategy_list: Sequence[Strategy | None] = (
         [None] if strategies is None else user_args.resolve_strategies(strategies)
     )
@@ -248,73 +182,7 @@ def _to_run_spec(
     )
 
 
-def trace_task(task: Task, seed: int = 0) -> Workload:
-    """Trace one training step of `task` and return it as a `Workload`."""
-    from geartrain.models.tasks.workload_cache import cached_task_workload  # slow to import
-
-    return cached_task_workload(task, seed)
-
-
 def _measure_op_times(task: Task, sizes: set[int]) -> TimingTable:
     from geartrain.analysis.calibration.op_timing import measure_table  # slow to import
 
     return measure_table(task, sorted(sizes))
-
-
-def distinct_local_batch_sizes(batch: int, workers: int) -> set[int]:
-    """Return the local batch sizes of an even split: one value, or two if the batch does not divide."""
-    return {size for size in (batch // workers, -(-batch // workers)) if size}
-
-
-def default_compute(task: Task | None, cluster: Cluster) -> str:
-    """Return the default compute model: "measured" for a task on this machine, otherwise "roofline"."""
-    return MEASURED if task is not None and cluster.name == LOCAL else ROOFLINE
-
-
-def resolve_compute_model(
-    compute: str | ComputeModel, measure: Callable[[], TimingTable] | None = None
-) -> ComputeModel:
-    """Return the `ComputeModel` for a string or compute model object.
-
-    Args:
-        measure: Measures op timings on this machine. If None, "measured" is rejected.
-    """
-    if isinstance(compute, ComputeModel):
-        return compute
-    if isinstance(compute, str):
-        return parse_compute(compute, measure)
-    raise user_args.argument_type_error("compute", compute, "a string like 'roofline' or a ComputeModel")
-
-
-def _validate_batch_size(batch: int) -> int:
-    count = user_args.require_int("batch", batch)
-    if count < 1:
-        raise ConfigurationError(f"--batch {count}: a step needs at least 1 sample")
-    check_int_range("--batch", count)
-    return count
-
-
-def _check_engine(run: Run) -> None:
-    """Raise `ConfigurationError` if the run's engine is unknown or incompatible with its other arguments."""
-    if run.engine not in get_args(EngineName):
-        raise UnknownNameError("engine", run.engine, get_args(EngineName))
-    if run.engine == "simulated":
-        return
-    if run.workload:
-        raise ConfigurationError(
-            f"--workload {run.subject} has shapes and no numbers, so it cannot run for real; "
-            "use --engine simulated, or --task"
-        )
-    if run.engine == "emulated" and run.cluster.name == LOCAL:
-        raise ConfigurationError(
-            "--engine emulated builds another cluster's links on this machine: give --cluster, e.g. ethernet-1g"
-        )
-    if run.engine == "real" and run.cluster.name != LOCAL:
-        raise ConfigurationError(
-            f"--engine real runs on this machine, not on {run.cluster.name!r}; leave out --cluster, "
-            "or use --engine simulated"
-        )
-    if run.engine == "real" and run.compute is not None:
-        raise ConfigurationError(
-            "--compute estimates compute time in simulations; --engine real measures it, so leave it out"
-        )

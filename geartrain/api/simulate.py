@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.api import user_args
-from geartrain.api.run import LOCAL, ROOFLINE, resolve_compute_model
+from geartrain.api.run import LOCAL
+from geartrain.api.run_config import ROOFLINE, resolve_compute_model
 from geartrain.api.script_run import ScriptRun, check_script
 from geartrain.api.user_args import ClusterLike
 from geartrain.common.flag_names import use_argument_names

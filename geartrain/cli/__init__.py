@@ -53,7 +53,7 @@ def _handle_sigint_during_import() -> Iterator[None]:
 
 
 def _run(args: list[str]) -> None:
-    from geartrain.cli.terminal import escape_unencodable_output, flush_stdout, unset_invalid_terminal_sizes
+    from geartrain.cli.output import escape_unencodable_output, flush_stdout, unset_invalid_terminal_sizes
 
     unset_invalid_terminal_sizes()
     escape_unencodable_output()

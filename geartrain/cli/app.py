@@ -11,8 +11,8 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli.command_group import CommandGroup
-from geartrain.cli.commands import calibrate_flags, plan_flags, predict_flags, sweep_flags
+from geartrain.cli.commands import calibrate, plan, predict, sweep
+from geartrain.cli.error_reporting import CommandGroup
 from geartrain.common.usercode.trust import trust_data_files
 
 app = typer.Typer(
@@ -151,7 +151,7 @@ def compare(
             "(default: measured for a task on cluster local, roofline otherwise)",
         ),
     ] = None,
-    batch_split: predict_flags.BatchSplitFlag = None,
+    batch_split: predict.BatchSplitFlag = None,
     out: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="Write run.json, steps.jsonl and trace.json.gz of every run there."),
@@ -497,10 +497,10 @@ def export(
         typer.echo(name)
 
 
-app.command(epilog=predict_flags.EPILOG)(predict_flags.predict)
-app.command(epilog=sweep_flags.EPILOG)(sweep_flags.sweep)
-app.command(epilog=plan_flags.EPILOG)(plan_flags.plan)
-app.command(epilog=calibrate_flags.EPILOG)(calibrate_flags.calibrate)
+app.command(epilog=predict.EPILOG)(predict.predict)
+app.command(epilog=sweep.EPILOG)(sweep.sweep)
+app.command(epilog=plan.EPILOG)(plan.plan)
+app.command(epilog=calibrate.EPILOG)(calibrate.calibrate)
 
 
 @app.command(epilog="Examples:\n\ngeartrain strategies\n\ngeartrain strategies parameter_server:servers=4")

@@ -1,13 +1,91 @@
-"""Turns an exception that ends a command into one message and an exit code."""
+"""Turns empty arguments, exceptions, Ctrl-C and exits in user code into one message and an exit code."""
 
 from __future__ import annotations
 
 import errno
 import sys
-from typing import NoReturn
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+import typer
+from typer.core import TyperGroup
 
 from geartrain.cli.output import print_error
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
+from geartrain.common.flag_names import keep_flag_names
+from geartrain.common.usercode.exit_guard import intercept_os_exit
+
+_SCRIPT_ARGS_PARAM = "args"
+"""The parameter that collects a script's own arguments, which may be empty."""
+
+
+class CommandGroup(TyperGroup):
+    """The group of all commands. They exit through `typer.Exit`, so any `SystemExit` comes from user code."""
+
+    def make_context(self, *args: Any, **extra: Any) -> Any:
+        """Parse the command line, exiting with code 130 on Ctrl-C."""
+        with _exit_on_interrupt():
+            return super().make_context(*args, **extra)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Return the selected command and its arguments, rejecting empty ones."""
+        name, command, remaining = super().resolve_command(ctx, args)
+        if command is not None:
+            reject_empty_args(command, name, ctx, remaining)
+        return name, command, remaining
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run a command. Ctrl-C becomes exit code 130, an exit in a user's file a ConfigurationError."""
+        try:
+            with intercept_os_exit(), keep_flag_names(), _exit_on_interrupt():
+                return super().invoke(ctx)
+        except SystemExit as exit_error:
+            if isinstance(exit_error.__context__, BrokenPipeError):  # the reader closed the pipe
+                raise
+            from geartrain.common.usercode.stack_frames import format_source_location, user_traceback
+
+            location = format_source_location(user_traceback(exit_error)[-1])
+            raise ConfigurationError(
+                f"the command was ended by an exit with status {exit_error.code or 0}\n      {location}\n"
+                "  code that geartrain calls must return: raise an error instead"
+            ) from exit_error
+
+
+@contextmanager
+def _exit_on_interrupt() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt as error:
+        print("interrupted", file=sys.stderr)
+        raise typer.Exit(130) from error
+
+
+def reject_empty_args(command: Any, name: str | None, parent: Any, args: list[str]) -> None:
+    """Raise `ConfigurationError` if an argument of the command is an empty string.
+
+    Python treats an empty path as the current directory, so `--out "$DIR"` would write there if DIR is unset.
+
+    Args:
+        command, name: The Typer command and its name.
+        parent: The context of the command's group.
+        args: The arguments after the command name.
+    """
+    ctx = command.context_class(command, info_name=name, parent=parent)
+    try:
+        parsed, _, _ = command.make_parser(ctx).parse_args(list(args))
+    except Exception:  # reported when the command itself parses them
+        return
+    for parameter, value in parsed.items():
+        values = value if isinstance(value, list | tuple) else [value]
+        if parameter != _SCRIPT_ARGS_PARAM and any(isinstance(item, str) and not item.strip() for item in values):
+            raise ConfigurationError(f"{_display_name(command, parameter)} is empty: is a shell variable not set?")
+
+
+def _display_name(command: Any, name: str) -> str:
+    """Return a parameter's flag, or its upper-case name if it is positional."""
+    param = next(parameter for parameter in command.params if parameter.name == name)
+    return str(param.opts[0] if param.param_type_name == "option" else name.upper())
 
 
 def exit_with_error(error: BaseException) -> NoReturn:

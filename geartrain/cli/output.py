@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -18,6 +20,10 @@ from geartrain.common.write import lock_folder, make_folder
 from geartrain.perf.trace.progress import ProgressReporter
 
 _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
+
+
+_TERMINAL_SIZE_VARS = ("COLUMNS", "LINES", "TERMINAL_WIDTH")
+_MIN_SIZE, _MAX_SIZE = 20, 10_000  # the narrowest readable and the widest plausible terminal
 
 
 class _EscapingConsole(Console):
@@ -81,3 +87,28 @@ def print_json(value: Any) -> None:
 def stderr_progress(total: int) -> AbstractContextManager[ProgressReporter]:
     """Return a context manager that shows the progress of `total` runs on stderr."""
     return console_progress(total, stderr_console())
+
+
+def unset_invalid_terminal_sizes() -> None:
+    """Remove terminal size variables with implausible values, such as zero or a billion columns."""
+    for name in _TERMINAL_SIZE_VARS:
+        value = os.environ.get(name, "")
+        if value and not (value.isascii() and value.isdigit() and _MIN_SIZE <= int(value[:9]) <= _MAX_SIZE):
+            del os.environ[name]
+
+
+def escape_unencodable_output() -> None:
+    """Make stdout print backslash escapes for characters that it cannot encode."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def flush_stdout() -> None:
+    """Flush stdout. On `OSError`, redirect it to the null device so that exit does not retry, and re-raise."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, sys.stdout.fileno())
+        os.close(devnull)
+        raise

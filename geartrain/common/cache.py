@@ -1,47 +1,58 @@
-"""What was worked out before: closed forms ask the same for hundreds of buckets, and a sweep for hundreds of cells."""
+"""A thread-safe LRU cache for results that predictions and sweeps need repeatedly."""
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
+
+import cachetools
 
 T = TypeVar("T")
 
+# Held across fork(), so that a child never inherits a half-updated cache or a lock owned by another thread.
+_lock = threading.RLock()
 
-class Same:
-    """A key that stands for one object and for none that is equal to it; it keeps the object alive."""
+
+def _reset_lock() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=lambda: _lock.acquire(), after_in_parent=lambda: _lock.release(), after_in_child=_reset_lock
+    )
+
+
+class IdentityKey:
+    """A cache key that compares an object by identity and keeps it alive."""
 
     __slots__ = ("_object",)
 
-    def __init__(self, thing: object) -> None:
-        self._object = thing
+    def __init__(self, obj: object) -> None:
+        self._object = obj
 
     def __hash__(self) -> int:
         return id(self._object)
 
     def __eq__(self, other: Any) -> bool:
-        return isinstance(other, Same) and self._object is other._object
+        return isinstance(other, IdentityKey) and self._object is other._object
 
 
-class Memo(Generic[T]):
-    """Values by key.
+class LRUCache(Generic[T]):
+    """A thread-safe and fork-safe cache of the `maxsize` most recently used values."""
 
-    Args:
-        largest: how many are kept; when there are more, all are forgotten, so that a long sweep does not fill the
-            memory.
-    """
+    def __init__(self, maxsize: int) -> None:
+        self._values: cachetools.LRUCache[Hashable, T] = cachetools.LRUCache(maxsize)
 
-    def __init__(self, largest: int) -> None:
-        self._largest = largest
-        self._known: dict[Hashable, T] = {}
-
-    def get(self, key: Hashable, make: Callable[[], T]) -> T:
-        """The value of a key, made when it is first asked for; two threads that meet here do the same work twice."""
-        try:
-            return self._known[key]
-        except KeyError:
-            value = make()
-        if len(self._known) >= self._largest:
-            self._known.clear()
-        self._known[key] = value
+    def get_or_compute(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Return the value for `key`. On a miss, `compute` runs without the lock, so two threads may both call it."""
+        with _lock, suppress(KeyError):
+            return self._values[key]
+        value = compute()
+        with _lock:
+            self._values[key] = value
         return value

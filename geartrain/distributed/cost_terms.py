@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import reduce
 from operator import add
 
-from geartrain.common.cache import Memo, Same
+from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster import batch_split
 from geartrain.perf.cluster.batch_split import DataShardFn
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement as Placement
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.cluster.spec import Device
 from geartrain.perf.comm import p2p_collectives, transfer_times
 from geartrain.perf.comm.transfer_times import TransferSpec as TransferSpec
 from geartrain.perf.comm.transfer_times import arrival_times as arrival_times
@@ -183,7 +183,7 @@ def worker_throughputs(
     return throughputs
 
 
-_step_times_cache: Memo[StepTimes] = Memo(512)
+_step_times_cache: LRUCache[StepTimes] = LRUCache(512)
 
 
 def _bucketed_step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel) -> StepTimes:
@@ -192,7 +192,7 @@ def _bucketed_step_times(workload: Workload, device: Device, samples: float, com
     def make() -> StepTimes:
         return _add_bucket_copies(step_times(workload, device, samples, compute_model), workload, device, compute_model)
 
-    return _step_times_cache.get((workload, device, samples, Same(compute_model)), make)
+    return _step_times_cache.get_or_compute((workload, device, samples, IdentityKey(compute_model)), make)
 
 
 def _add_bucket_copies(times: StepTimes, workload: Workload, device: Device, compute_model: ComputeModel) -> StepTimes:
@@ -225,7 +225,7 @@ def p2p_collective_cost(
         kind, algorithm, numel: see `geartrain.perf.comm.p2p_collectives`.
     """
     call = (kind, algorithm, numel, workload.element_size, placement.nodes[: placement.num_workers])
-    cache_key = ("own collective", *call, workload.dtype, Same(compute_model))
+    cache_key = ("own collective", *call, workload.dtype, IdentityKey(compute_model))
     if cache_key not in placement.cache:
         seconds = sum(
             _stage_time(stage, placement, workload, compute_model) for stage in p2p_collectives.p2p_phases(*call)

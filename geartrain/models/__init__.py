@@ -11,7 +11,7 @@ from geartrain.models.options import parse_workload_name
 from geartrain.models.trace_cache import cached_workload
 from geartrain.models.tracing.preset import ModelPreset
 from geartrain.models.user_model import user_workload
-from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, gpt3, inception, llama, resnet, t5, vgg
+from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception, llama, resnet, t5, vgg
 from geartrain.perf.workload.spec import Workload
 
 PRESETS: Mapping[str, ModelPreset] = {
@@ -22,7 +22,7 @@ PRESETS: Mapping[str, ModelPreset] = {
     **resnet.PRESETS,
     **bert.PRESETS,
     **gpt2.PRESETS,
-    **gpt3.PRESETS,
+    **gpt2.GPT3_PRESETS,
     **llama.PRESETS,
     **t5.PRESETS,
     **dlrm.PRESETS,

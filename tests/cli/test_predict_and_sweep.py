@@ -8,7 +8,7 @@ from geartrain.analysis.predict.predictions import predict_one
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.cli import main
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.compute import parse_compute
+from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 from geartrain.perf.workload.transforms import with_skew
 from geartrain.strategies import parse

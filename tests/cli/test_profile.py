@@ -5,7 +5,8 @@ import json
 import pytest
 
 from geartrain.cli import main
-from geartrain.perf.compute.compute import OpCost, parse_compute
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.compute.parsing import parse_compute
 from tests.analysis.calibration.test_trace_import import DEVICE, GPU_EVENTS
 
 

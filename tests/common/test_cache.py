@@ -1,6 +1,6 @@
 """Tests that cached results are reused for identical inputs and never for different ones."""
 
-from geartrain.common.cache import Memo, Same
+from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
@@ -18,21 +18,21 @@ def workload(name):
     return Workload(name=name, source="chosen", layers=(Layer(name="a", forward_flop=1.0),))
 
 
-def test_memo_computes_once_until_full():
+def test_cache_evicts_least_recently_used():
     made = []
-    memo = Memo[int](2)
+    cache = LRUCache[int](2)
 
     def get(key):
-        return memo.get(key, lambda: made.append(key) or len(made))
+        return cache.get_or_compute(key, lambda: made.append(key) or len(made))
 
     assert [get("a"), get("b"), get("a")] == [1, 2, 1]
-    assert [get("c"), get("a")] == [3, 4]  # the third key cleared the cache
+    assert [get("c"), get("a"), get("b")] == [3, 1, 4]
 
 
 def test_identity_key_distinguishes_equal_objects():
     one, other = ConstantCompute(1.0), ConstantCompute(1.0)
     assert one == other
-    assert Same(one) == Same(one) != Same(other)
+    assert IdentityKey(one) == IdentityKey(one) != IdentityKey(other)
 
 
 def test_step_times_are_cached_per_compute_model():

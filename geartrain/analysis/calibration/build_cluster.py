@@ -12,11 +12,12 @@ from geartrain.analysis.calibration.host_info import RankHostInfo
 from geartrain.analysis.calibration.point_to_point import MeasuredLink, RankPair
 from geartrain.analysis.calibration.runners import BenchmarkRunner
 from geartrain.analysis.calibration.topology_fit import Tolerance, TopologyFit
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.load import local_cluster
 from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveTime, HostContention, Measurements, PairTime
 from geartrain.perf.cluster.overrides import Overrides
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import Cluster, CollectivesConfig, Device, Host, Matrix, NodeGroup, Star
+from geartrain.perf.cluster.spec import Cluster, CollectivesConfig, Host, Matrix, NodeGroup, Star
 
 _DEVICE_TOLERANCE = 0.2
 """Maximum relative difference in throughput between devices treated as identical; chosen."""

@@ -31,7 +31,7 @@ from geartrain.analysis.calibration.op_timing import use_num_threads
 from geartrain.analysis.calibration.overheads import measure_overheads
 from geartrain.analysis.calibration.recording import RecordedOp, RecordedTensor, map_instances
 from geartrain.perf.capture.op_cost import estimate_op_cost
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 from geartrain.perf.compute.kernel_class import KernelClass
 from geartrain.perf.compute.profile import DeviceProfile, HostOverheads

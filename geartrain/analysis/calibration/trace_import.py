@@ -34,7 +34,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import read_json, validate_dataclass
 from geartrain.common.resource_limits import check_memory
 from geartrain.common.torch_compat import is_composite_op
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 from geartrain.perf.compute.kernel_class import KernelClass, kernel_class
 from geartrain.perf.compute.profile import DeviceProfile, HostOverheads

@@ -24,10 +24,11 @@ import torch
 
 from geartrain.analysis.compare.cell import CellResult
 from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.runs import GridRun, GridRunOutcome, execute_run
 
 if TYPE_CHECKING:
-    from geartrain.analysis.compare.runner import GridRun, GridRunOutcome
     from geartrain.perf.trace.progress import ProgressReporter
+
 
 _STOP_TIMEOUT = 30.0  # seconds for a stopped run to write its partial results; chosen
 
@@ -154,7 +155,6 @@ def _worker_main(grid: Grid, connection: Connection, inherited: Sequence[Connect
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, _interrupt)
-    from geartrain.analysis.compare.runner import execute_run
 
     if inherited is not None:
         _reset_after_fork(inherited)

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
-from geartrain.analysis.compare.cell import CellResult, run_cell, single_worker_compute_time
+from geartrain.analysis.compare.cell import CellResult
 from geartrain.analysis.compare.folder import GridFolder
-from geartrain.analysis.compare.grid import Cell, Grid
-from geartrain.analysis.compare.saved_results import read_result
+from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.runs import (
+    GridResults,
+    GridRun,
+    GridRunOutcome,
+    baseline_key,
+    execute_run,
+    list_runs,
+    num_runs,
+)
 from geartrain.analysis.compare.table import collect_notes, comparison_parts
 from geartrain.analysis.compare.verdict import verdict
 from geartrain.analysis.report.page import report_html
@@ -22,35 +29,8 @@ from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.training.early_stopping import StoppingTargets
 
 
-@dataclass(repr=False)
-class Comparison(Result):
-    """The results of a strategy comparison, possibly partial.
-
-    Attributes:
-        results: One result per started cell, in grid order.
-        baselines: Seconds that one worker takes to compute the global batch, by `baseline_key`.
-        interrupted: Whether the user stopped the comparison. Cells without a result never ran.
-        write_errors: Errors from writing the grid-level files.
-        notes: Remarks on how the runs were executed and their compute times estimated.
-    """
-
-    grid: Grid
-    results: list[CellResult] = field(default_factory=list)
-    baselines: dict[str, float | None] = field(default_factory=dict)
-    interrupted: bool = False
-    write_errors: Sequence[str] = ()
-    notes: Sequence[str] = ()
-
-    @property
-    def failed(self) -> Sequence[CellResult]:
-        return [result for result in self.results if result.error and not result.interrupted]
-
-    def efficiency(self, result: CellResult) -> float | None:
-        """Return single-worker compute time / (workers * step time), or None if either is unknown."""
-        baseline = self.baselines.get(baseline_key(self.grid, result.cell))
-        if baseline is None or result.mean is None or result.mean.step_time <= 0:
-            return None
-        return baseline / (result.cell.ranks * result.mean.step_time)
+class Comparison(GridResults, Result):
+    """The results of a strategy comparison, to print or save. See `GridResults` for the attributes."""
 
     @property
     def verdict(self) -> str:
@@ -91,52 +71,6 @@ class Comparison(Result):
         if folders:
             return report_html(read_runs(folders))
         return render_result_page(f"Comparison: {self.grid.subject}", self.display_items())
-
-
-@dataclass(frozen=True)
-class GridRun:
-    """A grid cell or its single-worker baseline, numbered in grid order."""
-
-    number: int
-    cell: Cell
-    is_baseline: bool = False
-
-    def __str__(self) -> str:
-        return f"one worker alone on {self.cell.cluster.name}" if self.is_baseline else str(self.cell)
-
-
-GridRunOutcome: TypeAlias = CellResult | float | None
-"""A cell's result, or the compute time of a single-worker baseline in seconds."""
-
-
-def baseline_key(grid: Grid, cell: Cell) -> str:
-    """Return the name of the single-worker baseline that `cell` is compared with."""
-    return f"{cell.cluster.name} with {grid.global_batch_size(cell.ranks)} samples"
-
-
-def list_runs(grid: Grid) -> list[GridRun]:
-    """Return all runs in order, with each baseline before the first cell that needs it."""
-    runs: list[GridRun] = []
-    seen_baselines: set[str] = set()
-    for cell in grid.cells:
-        if grid.single and baseline_key(grid, cell) not in seen_baselines:
-            seen_baselines.add(baseline_key(grid, cell))
-            runs.append(GridRun(len(runs), cell, is_baseline=True))
-        runs.append(GridRun(len(runs), cell))
-    return runs
-
-
-def num_runs(grid: Grid) -> int:
-    """Return the number of runs, including baselines, for progress reporting."""
-    return len(list_runs(grid))
-
-
-def execute_run(grid: Grid, run: GridRun) -> GridRunOutcome:
-    """Execute a run, or load its result if it completed before the grid was resumed."""
-    if run.is_baseline:
-        return single_worker_compute_time(grid, run.cell)
-    saved = read_result(grid, run.cell) if grid.resume else None
-    return saved or run_cell(grid, run.cell)
 
 
 def run_grid(grid: Grid, progress: ProgressReporter) -> Comparison:

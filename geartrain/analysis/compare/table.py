@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from rich import box
 from rich.console import Console
@@ -11,12 +10,10 @@ from rich.table import Table
 
 from geartrain.analysis.compare.cell import CellResult
 from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.runs import GridResults
 from geartrain.analysis.report.result import DisplayItem, Paragraph, print_display_items
 from geartrain.common.units import format_size
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
-
-if TYPE_CHECKING:  # avoids a circular import
-    from geartrain.analysis.compare.runner import Comparison
 
 STRATEGY_WIDTH = 32
 """Maximum width of the strategy column; longer text wraps."""
@@ -47,7 +44,7 @@ EVENT_NOTE = "Without events: the same run on the same cluster without its plann
 _UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
 
 
-def comparison_table(comparison: Comparison) -> Table:
+def comparison_table(comparison: GridResults) -> Table:
     """Build the results table with one row per cell. Failed cells are marked "failed"."""
     results = comparison.results
     factor, unit = _table_time_unit(results)
@@ -118,12 +115,12 @@ def _fault_values(result: CellResult, factor: float, has_target: bool, has_event
     return [*shown, str(faults.restarts)]
 
 
-def print_comparison(console: Console, comparison: Comparison) -> None:
+def print_comparison(console: Console, comparison: GridResults) -> None:
     """Print the table, failures and column legend, at least as wide as the table needs."""
     print_display_items(console, comparison_parts(comparison))
 
 
-def comparison_parts(comparison: Comparison) -> Iterator[DisplayItem]:
+def comparison_parts(comparison: GridResults) -> Iterator[DisplayItem]:
     """Yield the table, failures and column legend."""
     yield comparison_table(comparison)
     yield from (Paragraph(line, "red") for line in failure_messages(comparison))
@@ -159,7 +156,7 @@ def _describe_targets(targets: StoppingTargets | None) -> list[str]:
     return loss + metric
 
 
-def failure_messages(comparison: Comparison) -> list[str]:
+def failure_messages(comparison: GridResults) -> list[str]:
     """Return messages for cells that failed, were interrupted or never ran."""
     cells: dict[str, list[str]] = {}  # one user error often fails many cells; report it once
     for result in comparison.results:
@@ -175,7 +172,7 @@ def failure_messages(comparison: Comparison) -> list[str]:
     return lines
 
 
-def lost_worker_messages(comparison: Comparison) -> list[str]:
+def lost_worker_messages(comparison: GridResults) -> list[str]:
     """Return a message for every worker that a run continued without."""
     return [
         f"{result.cell}: worker {worker} {reason}; the others continued without it"
@@ -184,13 +181,13 @@ def lost_worker_messages(comparison: Comparison) -> list[str]:
     ]
 
 
-def collect_notes(comparison: Comparison) -> list[str]:
+def collect_notes(comparison: GridResults) -> list[str]:
     """Return per-cell warnings, such as skipped checkpoints, followed by write errors."""
     notes = [f"{result.cell}: {note}" for result in comparison.results for note in result.notes]
     return [*notes, *comparison.write_errors]
 
 
-def _title(comparison: Comparison) -> str:
+def _title(comparison: GridResults) -> str:
     grid = comparison.grid
     clusters = ", ".join(dict.fromkeys(cluster.name for cluster in grid.clusters))
     clock = "virtual time" if grid.engine_name == "simulated" else "measured"
@@ -233,7 +230,7 @@ def _time_unit(times: Sequence[float]) -> tuple[float, str]:
     return next((pair for pair in _UNITS if median >= pair[0]), _UNITS[-1])
 
 
-def _row_values(comparison: Comparison, result: CellResult, factor: float) -> list[str]:
+def _row_values(comparison: GridResults, result: CellResult, factor: float) -> list[str]:
     mean, analytical_time, cell = result.mean, result.analytical_step_time, result.cell
     analytical_text = "-" if analytical_time is None else _format_number(analytical_time / factor)
     workers = f"{cell.ranks}, {len(result.lost)} lost" if result.lost else str(cell.ranks)

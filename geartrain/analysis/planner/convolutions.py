@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from geartrain.analysis.planner.knapsack import LayerChoice
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.workload.spec import Kernel, Workload
 

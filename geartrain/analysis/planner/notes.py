@@ -17,8 +17,7 @@ from geartrain.analysis.planner.knapsack import solve_knapsack
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING, Candidate
 from geartrain.analysis.planner.search_space import accumulation_steps
-from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.table import format_number
+from geartrain.analysis.predict.prediction import Prediction, format_number
 from geartrain.common.errors import PlacementError
 from geartrain.common.units import format_bandwidth, format_size, format_time
 from geartrain.perf.cluster.placement import Placement

@@ -19,9 +19,10 @@ from typing import Any
 from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.measured import key_paths
 from geartrain.perf.cluster.overrides import NodeOverride
-from geartrain.perf.cluster.spec import Cluster, Device, Matrix, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevel
 
 ClusterSetter = Callable[[Cluster, float], Cluster]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from geartrain.common.cache import Memo, Same
+from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.cost_terms import local_batch_sizes
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -30,7 +30,7 @@ SIMULATED_COST_NOTE = "no analytical model: predicted by simulating a few steps"
 _WARMUP_STEPS = 2  # a strategy with a one-step delay needs the second step to reach steady state
 _MIN_MEASURED_STEPS = 2  # chosen
 
-_cache: Memo[Cost] = Memo(512)
+_cache: LRUCache[Cost] = LRUCache(512)
 
 
 def simulate_step_cost(
@@ -50,8 +50,8 @@ def simulate_step_cost(
             f"{strategy.name} has no analytical model, and hands modules to ranks, which shapes do not have.\n"
             "  give it a `cost()`, or compare it with a --task"
         )
-    key = (strategy, workload, Same(placement.cluster), placement.num_workers, batch, Same(compute_model))
-    return _cache.get(key, lambda: _simulate(strategy, workload, placement, batch, compute_model))
+    key = (strategy, workload, IdentityKey(placement.cluster), placement.num_workers, batch, IdentityKey(compute_model))
+    return _cache.get_or_compute(key, lambda: _simulate(strategy, workload, placement, batch, compute_model))
 
 
 def _simulate(

@@ -8,10 +8,9 @@ from typing import Any
 
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.bottleneck import explain
-from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.prediction import Prediction, prediction_parts
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.simulated import simulate
-from geartrain.analysis.predict.table import prediction_parts
 from geartrain.analysis.report.result import DisplayItem, Result, as_csv, render_result_page
 from geartrain.common.errors import GeartrainError
 from geartrain.perf.trace.files import pretty_json

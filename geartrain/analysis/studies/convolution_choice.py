@@ -16,7 +16,7 @@ from geartrain.analysis.planner.convolutions import conv_choices, iter_convoluti
 from geartrain.analysis.planner.knapsack import KnapsackSolution, solve_knapsack
 from geartrain.common.errors import ConfigurationError
 from geartrain.models import get_workload
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ROOFLINE
 
 DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_bandwidth=240e9, source="recalled")

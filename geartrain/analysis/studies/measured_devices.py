@@ -16,7 +16,7 @@ from functools import lru_cache
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.models import get_workload
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import Roofline, step_times
 from geartrain.perf.compute.profile import ProfiledCompute, load_profile
 

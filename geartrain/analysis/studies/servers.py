@@ -22,8 +22,9 @@ from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
 from geartrain.perf.capture.accounting import charge
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.cluster.spec import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.perf.cluster.spec import Cluster, LinkSpec, NodeGroup, Star
 from geartrain.perf.compute.compute import OpCost, Roofline
 from geartrain.training.core.context import Context
 

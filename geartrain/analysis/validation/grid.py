@@ -84,7 +84,7 @@ class TaskOptions(FrozenSpec):
     memory_bandwidth: Annotated[float, BeforeValidator(parse_bandwidth)]
 
 
-class GridOptions(FrozenSpec):
+class ValidationGridOptions(FrozenSpec):
     """One `[[grid]]` table of a validation file.
 
     Attributes:
@@ -116,7 +116,7 @@ class GridFile(FrozenSpec):
     thresholds: AccuracyThresholds = AccuracyThresholds()
     link: EmulatedLinkOptions = EmulatedLinkOptions()
     task: tuple[TaskOptions, ...]
-    grid: Annotated[tuple[GridOptions, ...], Field(min_length=1)]
+    grid: Annotated[tuple[ValidationGridOptions, ...], Field(min_length=1)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -174,7 +174,7 @@ def list_cases(file: GridFile, engine: str, quick: bool) -> list[ValidationCase]
     return all_cases
 
 
-def _expand_grid(file: GridFile, grid: GridOptions) -> Iterator[ValidationCase]:
+def _expand_grid(file: GridFile, grid: ValidationGridOptions) -> Iterator[ValidationCase]:
     task_options = {options.task: options for options in file.task}
     for task in grid.tasks:
         if task not in task_options:
@@ -201,7 +201,7 @@ def _strategies(texts: Sequence[str]) -> list[Strategy]:
         return [parse(text) for text in texts]
 
 
-def _clusters(file: GridFile, grid: GridOptions, task: TaskOptions) -> list[Cluster]:
+def _clusters(file: GridFile, grid: ValidationGridOptions, task: TaskOptions) -> list[Cluster]:
     if grid.engine == "real":
         if grid.bandwidths or grid.overrides != Overrides():
             raise ConfigurationError(f"grid {grid.name!r} runs on this machine: leave out its bandwidths and overrides")

@@ -24,8 +24,9 @@ from dataclasses import dataclass
 
 from geartrain.analysis.validation.section import TableValue, ValidationSection
 from geartrain.engines.simulated.core.network import Flow, FluidNetwork
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.overrides import LinkOverride, Overrides
-from geartrain.perf.cluster.spec import Cluster, Device, LinkSpec, Matrix, NodeGroup, Star, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, NodeGroup, Star, TwoLevel
 from geartrain.perf.cluster.topology import Topology, build_topology
 from geartrain.perf.comm.collectives import plan_collective
 

@@ -37,7 +37,7 @@ from geartrain.perf.cluster.measured import bus_factor
 from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.comm.transfer_times import place_collective
-from geartrain.perf.compute.compute import parse_compute
+from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.trace.breakdown import break_down_run

@@ -22,8 +22,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from rich import box
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from geartrain.perf.trace.files import versions
+from geartrain.perf.trace.text import print_full_width
+
 TableValue = str | float | bool | None
 """A table cell. Numbers are in SI units, and fractions are stored as 0.05 rather than 5 %."""
+
+
+FORMAT = 1
+"""Version of `validation.json`."""
+
+_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
+_MAX_COLUMN_WIDTH = 48  # longer text wraps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,3 +79,76 @@ class ValidationSection:
             "known": self.known_misses,
             "details": dict(self.details),
         }
+
+
+def section_table(section: ValidationSection) -> Table:
+    """Render a section. Columns ending in `[s]` share one time unit; `[%]` columns show percentages."""
+    columns = [[row[index] for row in section.rows] for index in range(len(section.columns))]
+    unit = _time_unit(
+        [values for header, values in zip(section.columns, columns, strict=True) if header.endswith("[s]")]
+    )
+    table = Table(
+        title=escape(section.title), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
+    )
+    texts = []
+    for header, values in zip(section.columns, columns, strict=True):
+        is_numeric = any(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
+        name, scale, format_spec = _column_format(header, unit)
+        table.add_column(
+            escape(name.replace(" [", "\n[")),
+            justify="right" if is_numeric else "left",
+            overflow="fold",
+            max_width=_MAX_COLUMN_WIDTH,
+        )
+        texts.append([_format_value(value, scale, format_spec) for value in values])
+    for row in zip(*texts, strict=True):
+        table.add_row(*map(escape, row))
+    return table
+
+
+def print_section(console: Console, section: ValidationSection) -> None:
+    """Print a section's table followed by its notes."""
+    if section.rows:
+        print_full_width(console, section_table(section))
+    else:
+        console.print(section.title, style="bold", markup=False)
+    for note in section.notes:
+        style = "red" if note.endswith("MISSED") else None
+        console.print(note, style=style, markup=False, soft_wrap=True)
+    console.print(f"missed: {section.missed}\n", markup=False)
+
+
+def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -> dict[str, Any]:
+    """The object of `validation.json` and `--json`; see `geartrain.analysis.validation.section`."""
+    return {
+        "format": FORMAT,
+        "versions": versions(),
+        "quick": quick,
+        "missed": sum(section.missed for section in sections.values()),
+        "sections": {name: section.as_json() for name, section in sections.items()},
+    }
+
+
+def _time_unit(columns: Sequence[Sequence[TableValue]]) -> tuple[float, str]:
+    """The unit in which the smallest time of all columns is at least 1."""
+    times = [value for values in columns for value in values if isinstance(value, int | float) and value > 0]
+    return next((unit for unit in _UNITS if min(times, default=1.0) >= unit[0]), _UNITS[-1])
+
+
+def _column_format(header: str, unit: tuple[float, str]) -> tuple[str, float, str]:
+    """Return a column's displayed header, value divisor and format spec."""
+    if header.endswith("[s]"):
+        return header.removesuffix("[s]") + f"[{unit[1]}]", unit[0], ".4g"
+    if header.endswith("[%]"):
+        return header, 0.01, "+.1f" if not header.startswith("host") else ".0f"
+    return header, 1.0, ".4g"
+
+
+def _format_value(value: TableValue, scale: float, format_spec: str) -> str:
+    if value is None:
+        return "-"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int) and scale == 1.0:
+        return str(value)
+    return value if isinstance(value, str) else format(value / scale, format_spec)

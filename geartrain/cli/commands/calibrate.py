@@ -1,4 +1,4 @@
-"""`geartrain calibrate`: measure a cluster and write its file, with the origin of every constant."""
+"""The `geartrain calibrate` command. Slow imports are deferred to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
 
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
 from geartrain.common.units import format_bandwidth, format_flops, format_size, format_time, parse_size
 from geartrain.common.write import check_writable, write_files_atomically
-from geartrain.perf.cluster import Cluster, Placement, dump_cluster, load_cluster
 from geartrain.perf.trace.text import format_table_time, print_full_width
 
 if TYPE_CHECKING:
@@ -23,6 +24,17 @@ if TYPE_CHECKING:
     from geartrain.analysis.calibration.budget import MeasurementBudget
     from geartrain.analysis.calibration.calibrate import Calibration
     from geartrain.analysis.calibration.runners import BenchmarkRunner
+    from geartrain.perf.cluster import Cluster
+
+
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain calibrate --ranks 2 --out lab.toml\n\n"
+    "torchrun --nnodes 2 --nproc-per-node 8 ... -m geartrain calibrate --out lab.toml\n\n"
+    "geartrain calibrate --profile here.json --task digits --batch 64\n\n"
+    "geartrain calibrate --engine emulated --cluster examples/clusters/slow-office.toml --quick"
+)
+
 
 ENGINES = ("real", "emulated", "simulated")
 DEFAULT_SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"
@@ -30,6 +42,108 @@ QUICK_SIZES = "64 KiB,1 MiB"
 _DEFAULT_LOCAL_RANKS = 2
 _MAX_DEFAULT_RANKS = 8  # for an emulated or simulated cluster
 _TABLE_BATCH = 32
+
+
+def calibrate(
+    ranks: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Number of ranks to measure. (default: 2 on this machine, all that a launcher started, up to 8 of a "
+            "cluster's devices)",
+        ),
+    ] = None,
+    engine: Annotated[
+        str,
+        typer.Option(
+            metavar="real|emulated|simulated",
+            help="real: processes of this machine, or those that torchrun started; the others need --cluster and check "
+            "the measuring itself.",
+        ),
+    ] = "real",
+    cluster: Annotated[
+        str | None,
+        typer.Option(metavar="NAME|FILE", help="The cluster to emulate or simulate: a preset or a TOML file."),
+    ] = None,
+    sizes: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIST",
+            help='Message sizes of collectives. (default: "4 KiB,64 KiB,1 MiB,16 MiB"; quick: "64 KiB,1 MiB")',
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="The cluster file to write (.toml); times of operations go to .compute.json beside it."
+        ),
+    ] = None,
+    profile: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Measure the kernels of this machine's device instead, and write them to this profile (.json).",
+        ),
+    ] = None,
+    trace: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="With --profile: read a trace of torch.profiler instead of measuring."),
+    ] = None,
+    device: Annotated[
+        str | None,
+        typer.Option(metavar="NAME|FILE", help="With --trace: the device of the trace, a preset or a TOML file."),
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --profile: also measure the operations of this task's step, each alone, so that it is predicted "
+            "more closely.",
+        ),
+    ] = None,
+    batch: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="With --task: batch size per worker. (default: 32)"),
+    ] = None,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Overwrite files that exist.")] = False,
+    quick: Annotated[
+        bool, typer.Option("--quick", help="Fewer repeats and sizes: takes seconds, less accurate.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")] = False,
+) -> None:
+    """Measure your cluster's network and devices, and write a cluster file.
+
+    Each measured collective is shown next to its simulated time, so you can judge the quality of the fit.
+    """
+    if any(flag is not None for flag in (profile, trace, device, task, batch)):
+        network_flags = {"--ranks": ranks, "--cluster": cluster, "--sizes": sizes, "--out": out}
+        conflicting_flags = [name for name, value in network_flags.items() if value is not None] + ["--engine"] * (
+            engine != "real"
+        )
+        if profile is None:
+            from geartrain.common.errors import ConfigurationError
+
+            raise ConfigurationError(
+                "--trace, --device, --task and --batch make a profile; give --profile FILE.json to write it to"
+            )
+        from geartrain.cli.commands import profile as profiling
+
+        profile_options = profiling.ProfileOptions(
+            out=profile,
+            trace=trace,
+            device=device,
+            task=task,
+            batch=batch,
+            conflicting_flags=tuple(conflicting_flags),
+            overwrite=overwrite,
+            quick=quick,
+        )
+        raise typer.Exit(profiling.make_profile(profile_options, as_json))
+
+    options = CalibrateOptions(
+        ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, overwrite=overwrite, quick=quick
+    )
+    raise typer.Exit(run_calibration(options, as_json))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +159,7 @@ class CalibrateOptions:
     quick: bool
 
 
-def calibrate(options: CalibrateOptions, as_json: bool) -> int:
+def run_calibration(options: CalibrateOptions, as_json: bool) -> int:
     """Measure the cluster, write and print the results, and return the exit code."""
     cluster = _validate_options(options)
     sizes = _message_sizes(options)
@@ -84,6 +198,8 @@ def calibrate(options: CalibrateOptions, as_json: bool) -> int:
 
 def _validate_options(options: CalibrateOptions) -> Cluster | None:
     """Validate the options and return the cluster named by `--cluster`, if any."""
+    from geartrain.perf.cluster import load_cluster
+
     if options.engine not in ENGINES:
         raise UnknownNameError("engine", options.engine, ENGINES)
     if options.ranks is not None and options.ranks < 1:
@@ -142,6 +258,7 @@ def _open_site(
     from geartrain.analysis.calibration.runners import EngineBenchmarkRunner, LauncherBenchmarkRunner
     from geartrain.engines.launch.environment import detect_launcher
     from geartrain.engines.real.script_context import script_context
+    from geartrain.perf.cluster import Placement
 
     has_launcher = detect_launcher() is not None
     if has_launcher and options.engine != "real":
@@ -187,6 +304,8 @@ def _check_launcher_ranks(options: CalibrateOptions, ctx: Any) -> Any:
 
 def _default_num_ranks(cluster: Cluster) -> int:
     """Return the number of devices in the cluster, capped at `_MAX_DEFAULT_RANKS`."""
+    from geartrain.perf.cluster import Placement
+
     for ranks in range(_MAX_DEFAULT_RANKS, 1, -1):
         try:
             Placement(cluster, ranks)
@@ -271,6 +390,8 @@ def _device_lines(cluster: Cluster) -> Iterator[str]:
 
 def _pairs_table(cluster: Cluster) -> TextTable:
     """Return a table of measured and fitted latency and bandwidth for each pair of ranks."""
+    from geartrain.perf.cluster import Placement
+
     assert cluster.measured is not None
     table = _make_table("from", "to", "latency", "in the file", "bandwidth", "in the file")
     placement = Placement(cluster, cluster.measured.ranks)
@@ -384,4 +505,6 @@ def _describe_outputs(options: CalibrateOptions, table: Any) -> list[str]:
 
 
 def _cluster_toml(cluster: Cluster) -> str:
+    from geartrain.perf.cluster import dump_cluster
+
     return f"# Written by `geartrain calibrate`; `geartrain clusters FILE` shows it.\n{dump_cluster(cluster)}"

@@ -9,13 +9,15 @@ from typing import Any
 
 from geartrain.analysis.compare.folder import read_grid
 from geartrain.analysis.compare.grid import Grid
-from geartrain.analysis.compare.runner import Comparison, num_runs
+from geartrain.analysis.compare.runner import Comparison
+from geartrain.analysis.compare.runs import num_runs
 from geartrain.analysis.compare.table import collect_notes, failure_messages, lost_worker_messages, print_comparison
 from geartrain.analysis.compare.verdict import verdict
 from geartrain.analysis.report.page import write_report
-from geartrain.api.compare import run_grid_and_clean_up
+from geartrain.api.execution import run_grid_and_clean_up
 from geartrain.api.grid import GridOptions, build_grid
-from geartrain.api.run import DEFAULT_BATCH_PER_WORKER, Run, expand_runs
+from geartrain.api.run import Run, expand_runs
+from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
 from geartrain.cli.launch import run_on_leader
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.cli.worker_counts import parse_worker_counts

@@ -38,7 +38,7 @@ def emulate(
     from geartrain.engines.emulated.spawn import StartMethod
     from geartrain.engines.launch.local import parse_timeout
     from geartrain.perf.cluster import load_cluster
-    from geartrain.perf.compute.compute import parse_compute
+    from geartrain.perf.compute.parsing import parse_compute
 
     seconds = parse_timeout(timeout)
     start: StartMethod = "torchrun" if torchrun else "fork"

@@ -1,18 +1,86 @@
-"""Implements `geartrain plan`."""
+"""The `geartrain plan` command. Slow imports are deferred to keep `--help` fast."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
-from geartrain.analysis.planner.export import PlanInputNames, as_json
-from geartrain.analysis.planner.request import PlanRequest
-from geartrain.analysis.report.result import print_display_items
-from geartrain.api.plan import run_planner
+import typer
+
+from geartrain.cli.commands.predict import ComputeFlag, JsonFlag, TaskFlag, WorkloadFlag
 from geartrain.cli.output import locked_output_folder, print_json, print_notes, stdout_console, try_write
 
+if TYPE_CHECKING:
+    from geartrain.analysis.planner.export import PlanInputNames
+    from geartrain.analysis.planner.request import PlanRequest
 
-def plan(request: PlanRequest, names: PlanInputNames, out: Path | None, json: bool) -> int:
+
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain plan --workload gpt2-xl --cluster dgx-a100 --ranks 64\n\n"
+    "geartrain plan --workload resnet50 --cluster ethernet-10g --ranks 16 --batch 512 --out runs/plan\n\n"
+    "geartrain plan --workload vgg16 --cluster ethernet-1g --ranks 32 --min-efficiency 0.8 --statistics runs/digits"
+)
+
+
+def plan(
+    workload: WorkloadFlag = None,
+    task: TaskFlag = None,
+    cluster: Annotated[
+        str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
+    ] = "ethernet-10g",
+    ranks: Annotated[int, typer.Option(metavar="N", help="Largest number of workers; servers are extra.")] = 8,
+    batch: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Global batch size, over all workers. (default: chosen by the plan; for a task, 32 per worker)",
+            show_default=False,
+        ),
+    ] = None,
+    min_efficiency: Annotated[
+        float,
+        typer.Option(metavar="X", help="Lowest accepted scaling efficiency, 0 to 1: fewer workers are used if needed."),
+    ] = 0.0,
+    statistics: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Also consider strategies that change learning, with the steps to a target measured in DIR, a folder "
+            "of compare --target-loss (or --target-metric) --out.",
+        ),
+    ] = None,
+    compute: ComputeFlag = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Write plan.py, plan.toml, plan.sh and plan.json there.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Choose strategy, batch size, workers, servers and settings for a model on a cluster, and explain why.
+
+    Exit code 2 if the request is invalid, or nothing fits into memory.
+    """
+    from geartrain.api.plan import build_plan_request
+
+    request, names = build_plan_request(
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        workers=ranks,
+        batch=batch,
+        min_efficiency=min_efficiency,
+        statistics=statistics,
+        compute=compute,
+    )
+    raise typer.Exit(run_plan(request, names, out, as_json))
+
+
+def run_plan(request: PlanRequest, names: PlanInputNames, out: Path | None, json: bool) -> int:
     """Find, print and optionally save the plan, and return the exit code."""
+    from geartrain.analysis.planner.export import as_json
+    from geartrain.analysis.report.result import print_display_items
+    from geartrain.api.plan import run_planner
+
     with locked_output_folder(out):
         result = run_planner(request, names)
         if json:

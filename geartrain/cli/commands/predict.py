@@ -1,21 +1,120 @@
-"""Implements `geartrain predict`."""
+"""The `geartrain predict` command. Slow imports are deferred to keep `--help` fast."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
 
-from geartrain.analysis.predict.predictions import predict_all
-from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.report.result import print_display_items
+import typer
+
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console
 from geartrain.perf.trace.progress import no_progress
 
-MAX_EXPLAINED_WORKERS = 4096
-"""Largest worker count to explain within seconds. That takes dozens of predictions, each linear in the ranks."""
+if TYPE_CHECKING:
+    from geartrain.analysis.predict.run_spec import RunSpec
 
 
-def predict(specs: Sequence[RunSpec], simulated: bool, as_json: bool) -> int:
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain predict --workload bert-large --cluster ethernet-10g --ranks 1,2,8,16\n\n"
+    "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --ranks 16 "
+    "--strategies synchronous,dear,parameter_server:servers=4 --json\n\n"
+    "geartrain predict --task digits --ranks 2,4 --simulate"
+)
+
+WorkloadFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="A built-in model (geartrain workloads), NAME:dtype=bf16,activation_checkpoint=blocks, "
+        "hf:ID or FILE.py:FUNCTION.",
+        show_default=False,
+    ),
+]
+TaskFlag = Annotated[
+    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:CLASS).")
+]
+BatchFlag = Annotated[
+    int | None, typer.Option(metavar="N", help="Global batch size, over all workers; the same in all runs.")
+]
+BatchPerWorkerFlag = Annotated[
+    int | None, typer.Option(metavar="N", help="Batch size per worker. (default: 32, unless --batch is given)")
+]
+ComputeFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="MODEL",
+        help='How compute time is estimated: roofline, roofline:efficiency=0.5, "constant:10 us" a kernel, table:FILE, '
+        "profile:FILE, measured (of a task, on this machine). "
+        "(default: measured for a task on cluster local, roofline otherwise)",
+    ),
+]
+BatchSplitFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="equal|speed",
+        help="Give every worker an equal share of the batch, or one in proportion to the speed of its device. "
+        "(default: as the cluster file says, else equal)",
+        show_default=False,
+    ),
+]
+SimulateFlag = Annotated[
+    bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")
+]
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
+
+
+def predict(
+    workload: WorkloadFlag = None,
+    task: TaskFlag = None,
+    cluster: Annotated[
+        str, typer.Option(metavar="LIST", help="Clusters, comma-separated: presets (geartrain clusters) or TOML files.")
+    ] = "local",
+    strategies: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIST", help="Strategies, comma-separated. (default: synchronous; one worker alone: single)"
+        ),
+    ] = None,
+    ranks: Annotated[
+        str, typer.Option(metavar="LIST", help="Numbers of workers, comma-separated; servers are extra.")
+    ] = "1,2,4,8",
+    batch: BatchFlag = None,
+    batch_per_worker: BatchPerWorkerFlag = None,
+    compute: ComputeFlag = None,
+    batch_split: BatchSplitFlag = None,
+    simulate: SimulateFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Predict step time, memory, energy and price, what limits the step, and which upgrade helps most.
+
+    Exit code 1 if a run cannot be predicted or does not fit into memory, 2 if the request is invalid.
+    """
+    from geartrain.cli.startup import load_torch
+
+    load_torch()
+    from geartrain.api.run import expand_runs, to_run_specs
+    from geartrain.cli.worker_counts import parse_worker_counts
+
+    all_runs = expand_runs(
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        strategies=strategies,
+        workers=parse_worker_counts(ranks),
+        batch=batch,
+        batch_per_worker=batch_per_worker,
+        compute=compute,
+        batch_split=batch_split,
+    )
+    raise typer.Exit(run_predictions(to_run_specs(all_runs), simulate, as_json))
+
+
+def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool) -> int:
     """Predict and print all runs, and return the exit code."""
+    from geartrain.analysis.predict.predictions import predict_all
+    from geartrain.analysis.report.result import print_display_items
+
     with stderr_progress(len(specs)) if simulated else no_progress() as progress:
         predictions = predict_all(specs, simulated=simulated, progress=progress)
     if as_json:

@@ -12,7 +12,7 @@ from geartrain.cli.output import print_json, print_notes, stderr_progress, stdou
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_flops, format_time
 from geartrain.common.write import check_writable, write_files_atomically
-from geartrain.perf.cluster.load import load_device
+from geartrain.perf.cluster.device import load_device
 from geartrain.perf.trace.text import print_full_width
 
 if TYPE_CHECKING:

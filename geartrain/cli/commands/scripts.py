@@ -38,7 +38,7 @@ def simulate(
     check_script(script, ranks, trace=trace, module=module, simulated=True)
     from geartrain.cli.startup import load_torch
     from geartrain.perf.cluster import load_cluster
-    from geartrain.perf.compute.compute import parse_compute
+    from geartrain.perf.compute.parsing import parse_compute
 
     load_torch()
     from geartrain.engines.simulated.script.run import simulate_script

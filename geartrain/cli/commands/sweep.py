@@ -1,12 +1,22 @@
-"""Implements `geartrain sweep`."""
+"""The `geartrain sweep` command. Slow imports are deferred to keep `--help` fast."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
-from geartrain.analysis.report.result import print_display_items
-from geartrain.analysis.sweep.export import as_json
-from geartrain.api.sweep import PreparedSweep
+import typer
+
+from geartrain.cli.commands.predict import (
+    BatchFlag,
+    BatchPerWorkerFlag,
+    BatchSplitFlag,
+    ComputeFlag,
+    JsonFlag,
+    SimulateFlag,
+    TaskFlag,
+    WorkloadFlag,
+)
 from geartrain.cli.output import (
     locked_output_folder,
     print_json,
@@ -18,9 +28,80 @@ from geartrain.cli.output import (
 )
 from geartrain.perf.trace.progress import no_progress
 
+if TYPE_CHECKING:
+    from geartrain.api.sweep import PreparedSweep
 
-def sweep(prepared_sweep: PreparedSweep, out: Path | None, json: bool) -> int:
+
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain sweep --workload vgg16 --strategies synchronous,parameter_server:servers=4,dear "
+    "--vary links.bandwidth=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
+    "geartrain sweep --workload resnet50 --strategies synchronous,dear --vary links.bandwidth=1Gbit/s..100Gbit/s:12 "
+    "--vary ranks=2..256\n\n"
+    "geartrain sweep --workload resnet50 --vary strategy.bucket_size=1MiB..64MiB --ranks 8 --json"
+)
+
+
+def sweep(
+    vary: Annotated[
+        list[str],
+        typer.Option(
+            metavar="KEY=VALUES",
+            help="What to vary; give it once or twice: links.bandwidth=1Gbit/s..100Gbit/s (25 values; "
+            ":N for N of them), "
+            "ranks=2..64 (doubled), batch=32,64, strategy.OPTION=..., or any key of a cluster file.",
+            show_default=False,
+        ),
+    ],
+    workload: WorkloadFlag = None,
+    task: TaskFlag = None,
+    cluster: Annotated[
+        str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
+    ] = "ethernet-10g",
+    strategies: Annotated[
+        str, typer.Option(metavar="LIST", help="Strategies, comma-separated.")
+    ] = "synchronous,parameter_server,dear",
+    ranks: Annotated[
+        int, typer.Option(metavar="N", help="Number of workers, unless --vary ranks; servers are extra.")
+    ] = 8,
+    batch: BatchFlag = None,
+    batch_per_worker: BatchPerWorkerFlag = None,
+    compute: ComputeFlag = None,
+    batch_split: BatchSplitFlag = None,
+    simulate: SimulateFlag = False,
+    out: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Write index.html, curves.svg, map.svg, sweep.json and sweep.csv there."),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Vary one or two parameters, and show which strategy wins where and at which value that changes.
+
+    Exit code 1 if some point could not be predicted for any strategy, 2 if the request is invalid.
+    """
+    from geartrain.api.sweep import prepare_sweep
+
+    prepared_sweep = prepare_sweep(
+        vary,
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        strategies=strategies,
+        workers=ranks,
+        batch=batch,
+        batch_per_worker=batch_per_worker,
+        compute=compute,
+        batch_split=batch_split,
+        simulated=simulate,
+    )
+    raise typer.Exit(run_sweep(prepared_sweep, out, as_json))
+
+
+def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, json: bool) -> int:
     """Run, print and optionally save the sweep, and return the exit code."""
+    from geartrain.analysis.report.result import print_display_items
+    from geartrain.analysis.sweep.export import as_json
+
     with locked_output_folder(out):
         # Without a terminal, progress would be hundreds of uninformative lines.
         with stderr_progress(prepared_sweep.num_points) if stderr_console().is_terminal else no_progress() as progress:

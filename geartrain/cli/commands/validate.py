@@ -11,8 +11,7 @@ from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, list_case
 from geartrain.analysis.validation.network import check_network
 from geartrain.analysis.validation.published import check_published
 from geartrain.analysis.validation.runs import run_cases, runs_section, unavailable_section
-from geartrain.analysis.validation.section import ValidationSection
-from geartrain.analysis.validation.table import print_section, validation_json
+from geartrain.analysis.validation.section import ValidationSection, print_section, validation_json
 from geartrain.cli.output import (
     locked_output_folder,
     print_json,

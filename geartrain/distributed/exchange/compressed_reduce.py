@@ -15,14 +15,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.common.cache import Memo
+from geartrain.common.cache import LRUCache
 from geartrain.common.seeding import derive_seed
 from geartrain.distributed.compression.base import BucketSpec, Codec, CodecGenerators, CodecState
 from geartrain.distributed.exchange.all_reduce import start_all_reduce, sum_traffic_by_rank
 from geartrain.distributed.exchange.base import Exchange, PendingExchange
 from geartrain.perf.capture.accounting import repeated_region
 from geartrain.perf.capture.memory_tracker import AllocationTracker
-from geartrain.perf.capture.op_counter import ComputeTimeFn, record_op_costs
+from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.compute import OpCost
@@ -195,7 +195,7 @@ def estimate_bucket_cost(
         spec: Bucket layout, on the meta device.
         estimate_time: Returns the seconds of a sequence of operations on the slowest worker.
     """
-    profile = _profile_cache.get((codec, spec), lambda: _CodecProfile(codec, spec))
+    profile = _profile_cache.get_or_compute((codec, spec), lambda: _CodecProfile(codec, spec))
     cost = exchange.cost(profile.payload, codec, spec, placement, estimate_time)
     scale_time, scale_comm_time, sent = None, 0.0, cost.sent
     if profile.scales is not None:
@@ -259,4 +259,4 @@ class _CodecProfile:
         return record_op_costs(finalize, "conclude", self.payload, may_drop_values)
 
 
-_profile_cache: Memo[_CodecProfile] = Memo(512)
+_profile_cache: LRUCache[_CodecProfile] = LRUCache(512)

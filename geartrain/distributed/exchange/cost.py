@@ -15,9 +15,9 @@ import torch
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.exchange.compressed_reduce import BucketCost
-from geartrain.perf.capture.op_counter import ComputeTimeFn
+from geartrain.perf.capture.op_cost import ComputeTimeFn
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.perf.workload.spec import Workload

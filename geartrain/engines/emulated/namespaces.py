@@ -7,26 +7,24 @@ since a multithreaded one cannot enter a user namespace.
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
-import select
-import signal
 import socket
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from pyroute2 import IPRoute
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.engines.launch.linux import (
+    call_libc,
+    libc,
+)
 
 _CLONE_NEWNET, _CLONE_NEWUSER, _CLONE_NEWUTS, _CLONE_NEWNS = 0x40000000, 0x10000000, 0x04000000, 0x00020000
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_TIMERSLACK = 1, 36, 29
-_F_SETSIG = 10
-_libc: Any = ctypes.CDLL(None, use_errno=True)
 
 Privilege = Literal["root", "user namespace"]
 
@@ -34,13 +32,13 @@ Privilege = Literal["root", "user namespace"]
 def unshare_netns() -> Privilege:
     """Move this process into a new network namespace. Return the privilege that lets it create more."""
     try:
-        _call_libc("unshare", _CLONE_NEWNET)
+        call_libc("unshare", _CLONE_NEWNET)
         return "root"
     except PermissionError:
         pass
     uid, gid = os.geteuid(), os.getegid()
     try:
-        _call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWNET)
+        call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWNET)
     except OSError as error:
         raise ConfigurationError(
             f"this system lets neither this user make a network namespace nor a user namespace for it: {error}\n"
@@ -63,7 +61,7 @@ def open_current_netns() -> int:
 
 def enter_netns(netns: int) -> None:
     """Move this process into a network namespace."""
-    _call_libc("setns", netns, _CLONE_NEWNET)
+    call_libc("setns", netns, _CLONE_NEWNET)
 
 
 @contextmanager
@@ -83,7 +81,7 @@ def create_netns() -> int:
     """Create a network namespace with only a loopback device, and return its descriptor."""
     previous = open_current_netns()
     try:
-        _call_libc("unshare", _CLONE_NEWNET)
+        call_libc("unshare", _CLONE_NEWNET)
         netns = open_current_netns()
         with IPRoute() as route:
             _configure_netns(route)
@@ -135,7 +133,7 @@ def set_hostname(name: str, addresses: Mapping[str, str]) -> None:
     Without permission, this does nothing. The names only prevent warnings from libraries.
     """
     try:
-        _call_libc("unshare", _CLONE_NEWUTS | _CLONE_NEWNS)
+        call_libc("unshare", _CLONE_NEWUTS | _CLONE_NEWNS)
         socket.sethostname(name)
         hosts = Path("/etc/hosts")
         # c10d does reverse lookups on addresses as its sockets report them.
@@ -151,48 +149,10 @@ def set_hostname(name: str, addresses: Mapping[str, str]) -> None:
 
 
 def _mount(source: str | None, target: str, flags: int) -> None:
-    if _libc.mount(source and source.encode(), target.encode(), None, ctypes.c_ulong(flags), None):
+    if libc.mount(source and source.encode(), target.encode(), None, ctypes.c_ulong(flags), None):
         errno = ctypes.get_errno()
         raise OSError(errno, f"mount: {os.strerror(errno)}")
 
 
 def _sysctl_path(name: str) -> Path:
     return Path("/proc/sys/net/ipv4", name)
-
-
-def die_with_parent(parent: int) -> None:
-    """Let the kernel kill this process when its parent ends."""
-    _call_libc("prctl", _PR_SET_PDEATHSIG, 9, 0, 0, 0)
-    if os.getppid() != parent:
-        os._exit(1)
-
-
-def die_when_closed(pipe: int) -> None:
-    """Have the kernel kill this process group when the last writer of an unused pipe closes it.
-
-    Unlike a thread that reads the pipe, this ends a process that is stopped, too.
-    """
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpgrp())
-    fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
-    if select.select([pipe], [], [], 0)[0]:
-        os._exit(1)
-
-
-def adopt_orphans() -> None:
-    """Make this process the parent of its orphaned descendants."""
-    _call_libc("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
-def minimize_timer_slack() -> None:
-    """Minimize the timer slack, which otherwise delays wake-ups by up to 50 us."""
-    _call_libc("prctl", _PR_SET_TIMERSLACK, 1, 0, 0, 0)
-
-
-def _call_libc(name: str, *args: int) -> None:
-    function = getattr(_libc, name)
-    # prctl takes unsigned long arguments.
-    c_args: tuple[Any, ...] = tuple(map(ctypes.c_ulong, args)) if name == "prctl" else args
-    if function(*c_args):
-        errno = ctypes.get_errno()
-        raise OSError(errno, f"{name}: {os.strerror(errno)}")

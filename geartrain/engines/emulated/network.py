@@ -19,7 +19,6 @@ from geartrain.engines.emulated import shaping
 from geartrain.engines.emulated.namespaces import (
     congestion_control,
     create_netns,
-    die_with_parent,
     enter_netns,
     in_netns,
     limit_receive_buffer,
@@ -28,6 +27,7 @@ from geartrain.engines.emulated.namespaces import (
 from geartrain.engines.emulated.network_plan import CORE_SWITCH, SWITCH_ADDRESS, EmulatedLink, NetworkPlan, ShapedPath
 from geartrain.engines.emulated.probe import PingResult, ping
 from geartrain.engines.emulated.relay import MAX_RELAY_BANDWIDTH, DelayRelay, RelayDirection, open_tap
+from geartrain.engines.launch.linux import die_with_parent
 from geartrain.perf.cluster.fault_schedule import LinkState
 
 PREFIX_LENGTH = 16

@@ -11,15 +11,15 @@ from typing import Any
 from geartrain.common.seeding import derive_seed
 from geartrain.engines.emulated.accelerator import EmulatedAccelerator
 from geartrain.engines.emulated.counters import NicCounter, NicTraffic
-from geartrain.engines.emulated.namespaces import minimize_timer_slack
 from geartrain.engines.emulated.start_signal import signal_program_start
 from geartrain.engines.launch.cleanup import RUN_ID_ENV
+from geartrain.engines.launch.linux import minimize_timer_slack
 from geartrain.engines.launch.loopback import create_server_store
 from geartrain.engines.launch.rank_process import LaunchProgram, RankProcess
 from geartrain.engines.simulated.compute import OpTimeCache, SpeedSampler
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
 from geartrain.perf.cluster.placement import DeviceSpeed
-from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.offload import HostShare
 

@@ -23,7 +23,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated.namespaces import minimize_timer_slack
+from geartrain.engines.launch.linux import minimize_timer_slack
 
 MAX_RELAY_BANDWIDTH = 3e9 / 8
 """Maximum bandwidth of a relayed link in bytes/s, including headers, based on the benchmark."""

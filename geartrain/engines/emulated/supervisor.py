@@ -41,10 +41,11 @@ from geartrain.engines.emulated.messages import (
     RunChildrenRequest,
     StopChildrenRequest,
 )
-from geartrain.engines.emulated.namespaces import adopt_orphans, configure_current_netns, die_with_parent, unshare_netns
+from geartrain.engines.emulated.namespaces import configure_current_netns, unshare_netns
 from geartrain.engines.emulated.network import RELAY_PIDS, EmulatedNetwork
 from geartrain.engines.emulated.network_plan import NetworkPlan
 from geartrain.engines.launch.cleanup import ProcessIdentity, kill_run_processes, register_run, remove_run_folders
+from geartrain.engines.launch.linux import adopt_orphans, die_with_parent
 
 _MAX_CACHED_NETWORKS = 8  # heuristic
 

@@ -30,7 +30,7 @@ from typing import Any, Literal, NoReturn, Protocol
 import torch
 
 from geartrain.common.errors import GeartrainError, RunError
-from geartrain.engines.emulated.namespaces import die_when_closed, die_with_parent
+from geartrain.engines.launch.linux import die_when_closed, die_with_parent
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
 from geartrain.perf.trace.log import RankLog

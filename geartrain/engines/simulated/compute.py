@@ -24,9 +24,9 @@ from geartrain.engines.simulated.region_cache import RecordedRegionCache
 from geartrain.perf.capture import accounting
 from geartrain.perf.capture.accounting import OpCostSequence
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultOccurrence
 from geartrain.perf.cluster.placement import DeviceSpeed
-from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.compute.offload import HostShare
 from geartrain.perf.compute.stream_clocks import KernelLaunch, StreamClocks

@@ -56,7 +56,7 @@ class SimulatedDatagrams(Datagrams):
     def __init__(self, fabric: Fabric, name: str, rank: int) -> None:
         self._fabric, self._name, self._rank = fabric, name, rank
         self.reliable = not fabric.loses_datagrams
-        self._hub = fabric.datagram_hubs.setdefault(name, DatagramHub())
+        self._hub = fabric.registry(DatagramHub).setdefault(name, DatagramHub())
         self._hub.inboxes.setdefault(rank, deque())
         self._operation: CommOp | None = None
         self._num_operations = self._num_sends = 0

@@ -184,7 +184,7 @@ class FailureExplainer:
     def _likely_mismatch_cause(self, thread: SimThread) -> str:
         """Return the likely cause of a collective mismatch, or "" for a point-to-point mismatch."""
         actual = thread.state.rank.log.ops[-1]
-        channel = self.fabric.channels.get((actual.key[0], actual.peers))
+        channel = self.fabric.registry(SimulatedGroupState).get((actual.key[0], actual.peers))
         collective = (
             channel.pending_collectives.get(actual.key[2]) if channel is not None and actual.key[1] == "c" else None
         )

@@ -17,8 +17,7 @@ from geartrain.common.usercode.exit_guard import describe_exit_status, intercept
 from geartrain.engines.base import Engine
 from geartrain.engines.elastic import ElasticRun, GenerationResult
 from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedBackgroundTask, SimulatedQueue
-from geartrain.engines.simulated.control_log import get_log_buffer
-from geartrain.engines.simulated.control_plane import SimulatedControlPlane
+from geartrain.engines.simulated.control_plane import SimulatedControlPlane, get_log_buffer
 from geartrain.engines.simulated.core.scheduler import SimThread, current_sim_thread
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
 from geartrain.engines.simulated.diagnostics import FailureExplainer

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -16,9 +16,9 @@ from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.comm.transfer_times import place_collective
 from geartrain.perf.trace.log import BlockedInterval, OpKey, RankLog
 
+_T = TypeVar("_T")
+
 if TYPE_CHECKING:
-    from geartrain.engines.simulated.datagrams import DatagramHub
-    from geartrain.engines.simulated.rendezvous import SimulatedGroupState
     from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
 
@@ -81,8 +81,6 @@ class Fabric:
         self.algorithms = algorithms
         self.network = FluidNetwork([link.capacity for link in placement.links])
         self.scheduler = Scheduler(self.network, explain)
-        self.channels: dict[tuple[str, tuple[int, ...]], SimulatedGroupState] = {}
-        self.datagram_hubs: dict[str, DatagramHub] = {}
         self.ranks: list[RankState] = []
         self.num_messages = 0
         self.fault_schedule: FaultSchedule  # set once the seed is known
@@ -96,6 +94,11 @@ class Fabric:
         self.findings: Callable[[], Sequence[str]] = tuple  # non-fatal warnings about the program
         self.notes: list[str] = []  # caveats about the run, shown with its results
         self._load_cache: dict[tuple[Any, ...], CollectiveLoad] = {}
+        self._registries: dict[type, dict[Hashable, Any]] = {}
+
+    def registry(self, cls: type[_T]) -> dict[Hashable, _T]:
+        """Return the mutable table of `cls` instances that all ranks share, such as process group states."""
+        return self._registries.setdefault(cls, {})
 
     def collective_load(
         self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int

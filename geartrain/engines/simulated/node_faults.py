@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from geartrain.common.errors import RankFailed
 from geartrain.common.units import format_time
 from geartrain.engines.simulated.fabric import Fabric
+from geartrain.engines.simulated.rendezvous import SimulatedGroupState
 from geartrain.perf.cluster.fault_schedule import MembershipChange
 from geartrain.perf.trace.log import RankLog
 from geartrain.training.core.control_plane import WORKER_LOST
@@ -66,7 +67,7 @@ def kill_ranks(fabric: Fabric, change: MembershipChange, ranks: Sequence[int], d
         fabric.lost_ranks[rank] = f"was lost with {name} at t = {format_time(change.time)}"
         scheduler.kill(rank)
         _truncate_log(fabric.ranks[rank].log, scheduler.now)
-        for channel in fabric.channels.values():
+        for channel in fabric.registry(SimulatedGroupState).values():
             channel.on_rank_lost(rank)
 
 

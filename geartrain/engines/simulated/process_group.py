@@ -218,9 +218,9 @@ def create_group(request: GroupRequest) -> SimulatedGroup:
 
 def make_group(fabric: Fabric, name: str, ranks: tuple[int, ...], group_rank: int) -> SimulatedGroup:
     """Return one rank's handle to the group with this name and these global ranks."""
-    group_state = fabric.channels.get((name, ranks))
+    group_state = fabric.registry(SimulatedGroupState).get((name, ranks))
     if group_state is None:
-        group_state = fabric.channels[name, ranks] = SimulatedGroupState(fabric, name, ranks)
+        group_state = fabric.registry(SimulatedGroupState)[name, ranks] = SimulatedGroupState(fabric, name, ranks)
     return SimulatedGroup(group_state, group_rank)
 
 

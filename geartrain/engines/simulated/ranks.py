@@ -14,9 +14,9 @@ from geartrain.common.errors import RunError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import clear_thread_world, register_groups, set_thread_world, worlds_per_thread
 from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
-from geartrain.engines.simulated.core.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.core.scheduler import SimThread
 from geartrain.engines.simulated.fabric import Fabric, RankState, SimThreadState
+from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.rendezvous import PeerLost
 from geartrain.perf.capture import accounting
 from geartrain.perf.capture.op_cost import OpCostCache

@@ -8,19 +8,29 @@ it (except under `accounting.apart`), the region is always timed operator by ope
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from geartrain.perf.capture import accounting
 from geartrain.perf.capture.accounting import OpCostSequence
-
-if TYPE_CHECKING:
-    from geartrain.engines.simulated.compute import OpTimingMode
+from geartrain.perf.compute.compute import OpCost
 
 RegionRecording = tuple[OpCostSequence, ...]
 """Operator costs of a region, split into segments at each `accounting.apart` block."""
 
 MAX_REGIONS = 256
 """Maximum number of cached regions per rank (heuristic), since batch shapes may keep changing."""
+
+
+class OpInterceptor(Protocol):
+    """The part of `OpTimingMode` that recording and replaying use."""
+
+    suspended: bool
+    recorded_ops: list[OpCost] | None
+
+    def calls(self) -> int: ...
+    def charge_all(self, op_costs: OpCostSequence) -> None: ...
+    def hide(self) -> None: ...
+    def show(self) -> None: ...
 
 
 class RecordedRegionCache:
@@ -30,7 +40,7 @@ class RecordedRegionCache:
         mode: The dispatch mode that intercepts the thread's operators.
     """
 
-    def __init__(self, mode: OpTimingMode) -> None:
+    def __init__(self, mode: OpInterceptor) -> None:
         self._mode = mode
         self._records: dict[Hashable, RegionRecording | None] = {}
         self.active_region: accounting.RepeatedRegion | None = None
@@ -52,7 +62,7 @@ class RecordedRegionCache:
 class CachedRegionBase:
     """Base class for context managers that record or replay a repeated code region."""
 
-    def __init__(self, mode: OpTimingMode, cache: RecordedRegionCache) -> None:
+    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache) -> None:
         self._mode, self._cache = mode, cache
 
     def __enter__(self) -> None:
@@ -78,7 +88,7 @@ class CachedRegionBase:
 class _RecordingRegion(CachedRegionBase):
     """A code region on its first execution, whose operators are being recorded."""
 
-    def __init__(self, mode: OpTimingMode, cache: RecordedRegionCache, key: Hashable) -> None:
+    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, key: Hashable) -> None:
         super().__init__(mode, cache)
         self._key, self._segments, self._replayable = key, list[OpCostSequence](), True
 
@@ -100,7 +110,7 @@ class _RecordingRegion(CachedRegionBase):
 class _ReplayedRegion(CachedRegionBase):
     """A code region whose time is charged from an earlier recording."""
 
-    def __init__(self, mode: OpTimingMode, cache: RecordedRegionCache, record: RegionRecording) -> None:
+    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, record: RegionRecording) -> None:
         super().__init__(mode, cache)
         self._segments = iter(record)
 

@@ -9,6 +9,13 @@ The small, medium and XL models have 124,439,808, 354,823,168 and 1,557,611,200 
 Source: Radford, Wu, Child, Luan, Amodei, Sutskever: Language models are unsupervised multitask learners (2019, section
 2.3 and table 2; vocabulary of 50,257, context of 1,024). Differs from the released weights: queries, keys and values
 use three linear layers instead of a fused one, which is the same arithmetic.
+
+GPT-3-style models are a wider and deeper GPT-2 with a context of 2,048 tokens.
+
+With d layers and hidden size w, the blocks have d (12 w^2 + 13 w) parameters and the rest (50,257 + 2,048 + 2) w.
+
+Source: Brown et al.: Language models are few-shot learners (2020, arXiv 2005.14165, table 2.1). Differs from the
+paper: all attention is dense, whereas the paper alternates dense and banded layers; no dropout.
 """
 
 from __future__ import annotations
@@ -125,4 +132,21 @@ PRESETS = {
     "gpt2": _preset(GPT2Size(hidden_size=768, num_layers=12, num_heads=12), 124_439_808, "small"),
     "gpt2-medium": _preset(GPT2Size(hidden_size=1024, num_layers=24, num_heads=16), 354_823_168, "medium"),
     "gpt2-xl": _preset(GPT2Size(hidden_size=1600, num_layers=48, num_heads=25), 1_557_611_200, "XL"),
+}
+
+
+def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> ModelPreset:
+    size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
+    source = (
+        f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({variant}); dense attention, 2,048 tokens, tied head, AdamW"
+    )
+    return gpt_preset(size, num_parameters, source)
+
+
+GPT3_PRESETS = {
+    "gpt3-1.3b": _gpt3_preset(
+        "XL, with 16 heads of 128 for the 24 there, which do not fill the width", 2048, 24, 16, 1_315_723_264
+    ),
+    "gpt3-6.7b": _gpt3_preset("6.7B", 4096, 32, 32, 6_658_404_352),
+    "gpt3-175b": _gpt3_preset("175B", 12_288, 96, 96, 174_604_259_328),
 }

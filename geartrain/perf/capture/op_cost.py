@@ -10,7 +10,7 @@ Real and meta tensors cost the same. Matmuls and convolutions use PyTorch's FLOP
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,6 +18,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.flop_counter import flop_registry
 
+from geartrain.common.cache import LRUCache
+from geartrain.common.torch_compat import DispatchMode
+from geartrain.perf.capture.accounting import charged_to
 from geartrain.perf.compute.compute import OpCost
 
 ZERO_COST = OpCost(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
@@ -302,3 +305,39 @@ def _extend_key_with_list(values: Sequence[Any], key_parts: list[Any]) -> None:
         key_parts += values
     else:
         _extend_key(values, key_parts)
+
+
+ComputeTimeFn = Callable[[Sequence[OpCost]], float]
+"""Function that returns the seconds a sequence of operators takes on the slowest worker."""
+
+_COSTS = OpCostCache()
+_cache: LRUCache[tuple[OpCost, ...]] = LRUCache(4096)
+
+
+class _OpCostRecorder(DispatchMode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.op_costs: list[OpCost] = []
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        out = func(*args, **(kwargs or {}))
+        op_cost = _COSTS(func, args, kwargs, out)
+        if op_cost is not ZERO_COST:
+            self.op_costs.append(op_cost)
+        return out
+
+
+def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[OpCost, ...]:
+    """Return the cost of each operator that `run` executes, as the simulator would charge it.
+
+    Args:
+        run: Tensor code to execute.
+        cache_key: Everything the costs depend on. If omitted, the result is not cached.
+    """
+    return _cache.get_or_compute(cache_key, lambda: _count(run)) if cache_key else _count(run)
+
+
+def _count(run: Callable[[], object]) -> tuple[OpCost, ...]:
+    with charged_to(None), _OpCostRecorder() as recorder:
+        run()
+    return tuple(recorder.works)

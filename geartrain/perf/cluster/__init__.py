@@ -1,5 +1,6 @@
 """Cluster descriptions: nodes, devices, links, routes and the placement of ranks."""
 
+from geartrain.perf.cluster.device import Device, load_device
 from geartrain.perf.cluster.events import FaultAction, InjectedFault, Recovery
 from geartrain.perf.cluster.load import (
     PresetSummary,
@@ -7,7 +8,6 @@ from geartrain.perf.cluster.load import (
     list_devices,
     list_presets,
     load_cluster,
-    load_device,
     local_cluster,
     parse_cluster,
 )
@@ -17,7 +17,6 @@ from geartrain.perf.cluster.placement import DeviceSpeed, Placement, ServicePlac
 from geartrain.perf.cluster.spec import (
     Cluster,
     CollectivesConfig,
-    Device,
     Host,
     LinkSpec,
     Matrix,

@@ -7,9 +7,10 @@ from typing import Any, Literal
 
 from geartrain.common.errors import PlacementError
 from geartrain.common.resource_limits import MAX_RANKS
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.measured import CollectiveCurve
 from geartrain.perf.cluster.overrides import Straggler
-from geartrain.perf.cluster.spec import Cluster, Device, Host, Matrix, NodeGroup, Star, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevel
 from geartrain.perf.cluster.topology import SWITCH, Link, Route, build_topology
 
 

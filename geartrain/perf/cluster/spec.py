@@ -25,6 +25,7 @@ from pydantic import (
 )
 
 from geartrain.common.errors import ClusterError, UnknownNameError
+from geartrain.perf.cluster.device import Device, load_device
 from geartrain.perf.cluster.event_targets import event_problems
 from geartrain.perf.cluster.events import InjectedFault, Recovery
 from geartrain.perf.cluster.fields import (
@@ -32,8 +33,6 @@ from geartrain.perf.cluster.fields import (
     ArrivalRate,
     BandwidthCell,
     Count,
-    DataType,
-    Flops,
     FrozenSpec,
     HeaderSize,
     LinkBandwidth,
@@ -52,52 +51,10 @@ from geartrain.perf.cluster.measured import Measurements, Origin, origin_problem
 from geartrain.perf.cluster.overrides import Overrides
 
 
-class Device(FrozenSpec):
-    """A compute device, such as a GPU or a CPU core.
-
-    Args:
-        name: Model name, e.g. "V100-SXM2-16GB".
-        flops: Peak throughput for at least one dtype, e.g. {"fp32": "15.7 TFLOP/s"}.
-        memory: Memory capacity.
-        memory_bandwidth: Memory read bandwidth.
-        launch_overhead: Fixed time per operator. Defaults to 0 s.
-        power: Power draw while computing. If omitted, no step energy is reported.
-        idle_power: Power draw while idle. Defaults to `power`.
-        compute_capability: CUDA compute capability reported to scripts. Defaults to "8.0" if `flops` has bf16,
-            otherwise "7.0".
-        multiprocessors: Number of multiprocessors reported to scripts.
-        source: Source of the figures: a data sheet, a measurement or "chosen".
-    """
-
-    name: NonEmptyStr
-    flops: Annotated[Mapping[DataType, Flops], AfterValidator(not_empty)]
-    memory: Size
-    memory_bandwidth: MemoryBandwidth
-    launch_overhead: Time = 0.0
-    power: Watts | None = None
-    idle_power: Watts | None = None
-    compute_capability: Annotated[str, Field(pattern=r"^\d+\.\d$")] | None = None
-    multiprocessors: Count | None = None
-    source: NonEmptyStr
-
-    def __hash__(self) -> int:
-        return hash(
-            (self.name, frozenset(self.flops.items()), self.memory, self.memory_bandwidth, self.launch_overhead)
-        )
-
-    def flops_of(self, dtype: str) -> float:
-        """Return the peak FLOP/s for `dtype`. Raises `UnknownNameError` if the device does not list it."""
-        for known, rate in self.flops.items():
-            if known == dtype:
-                return rate
-        raise UnknownNameError(f"compute rate of {self.name}", dtype, self.flops)
-
-
 def _resolve_device(value: Any) -> Any:
     """Load the device if `value` is a preset name or a path."""
     if not isinstance(value, str):
         return value
-    from geartrain.perf.cluster.load import load_device  # avoids a circular import
 
     try:
         return load_device(value)

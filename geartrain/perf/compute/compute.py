@@ -14,13 +14,12 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, NoReturn
+from typing import Any
 
-from geartrain.common.cache import Memo, Same
-from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.spec_string import parse_float, parse_key_values
-from geartrain.common.units import format_exact, parse_time
-from geartrain.perf.cluster.spec import Device
+from geartrain.common.cache import IdentityKey, LRUCache
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.units import format_exact
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.stream_clocks import KernelLaunch as KernelLaunch
 from geartrain.perf.compute.stream_clocks import StreamClocks
 from geartrain.perf.compute.timing_table import TimingTable
@@ -66,7 +65,7 @@ def kernel_op_cost(kernel: Kernel, samples: float) -> OpCost:
     )
 
 
-_kernel_cost_cache: Memo[tuple[OpCost, ...]] = Memo(4096)
+_kernel_cost_cache: LRUCache[tuple[OpCost, ...]] = LRUCache(4096)
 
 
 def _kernel_op_costs(kernels: tuple[Kernel, ...], samples: float) -> tuple[OpCost, ...]:
@@ -75,7 +74,7 @@ def _kernel_op_costs(kernels: tuple[Kernel, ...], samples: float) -> tuple[OpCos
     def make() -> tuple[OpCost, ...]:
         return tuple(op_cost for kernel in kernels for op_cost in [kernel_op_cost(kernel, samples)] * kernel.count)
 
-    return _kernel_cost_cache.get((Same(kernels), samples), make) if kernels else ()
+    return _kernel_cost_cache.get_or_compute((IdentityKey(kernels), samples), make) if kernels else ()
 
 
 class ComputeModel(ABC):
@@ -241,46 +240,6 @@ class MeasuredCompute(ComputeModel):
         return tuple(lines)
 
 
-def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -> ComputeModel:
-    """Parse a compute model from a string in one of these forms.
-
-        roofline | roofline:efficiency=0.5 | constant:10 us | table:FILE | profile:NAME | profile:FILE | measured
-
-    Args:
-        text: String to parse.
-        measure: Callable that measures a table on this host. Required for "measured".
-    """
-    kind, _, rest = text.partition(":")
-    if kind == "roofline":
-        return Roofline(_parse_efficiency(rest)) if rest else Roofline()
-    if kind == "constant" and rest:
-        return ConstantCompute(parse_time(rest))
-    if kind == "profile" and rest:
-        from geartrain.perf.compute.profile import ProfiledCompute, load_profile  # avoids a circular import
-
-        return ProfiledCompute(load_profile(rest), path=rest)
-    if kind == "table" and rest:
-        return MeasuredCompute(TimingTable.load(rest), path=rest)
-    if text == "measured":
-        if measure is None:
-            raise ConfigurationError("'measured' needs a task to run; give 'table:FILE' with times measured before")
-        return MeasuredCompute(measure())
-    known = ["roofline", "roofline:efficiency=0.5", "constant:10 us", "table:FILE", "profile:NAME|FILE", "measured"]
-    raise UnknownNameError("compute model", text, known)
-
-
-def _parse_efficiency(text: str) -> float:
-    pairs = parse_key_values(text, f"roofline:{text}", ConfigurationError)
-    try:
-        return parse_float(pairs.pop("efficiency")) if len(pairs) == 1 else _raise_invalid_option(text)
-    except (KeyError, ValueError):
-        return _raise_invalid_option(text)
-
-
-def _raise_invalid_option(text: str) -> NoReturn:
-    raise ConfigurationError(f"'roofline' knows 'efficiency=NUMBER', like efficiency=0.5, not {text!r}")
-
-
 def forward_op_cost(workload: Workload, layer: Layer, samples: float) -> OpCost:
     """Return the cost of a layer's forward pass at batch size `samples`."""
     return OpCost(
@@ -340,14 +299,14 @@ ROOFLINE = Roofline()
 """The default compute model of analytical estimates."""
 
 
-_step_times_cache: Memo[StepTimes] = Memo(512)
+_step_times_cache: LRUCache[StepTimes] = LRUCache(512)
 
 
 def step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel = ROOFLINE) -> StepTimes:
     """Return the per-layer times of one step at batch size `samples`. Results are cached."""
     # Key the compute model by identity: some record their queries, so equal instances are not interchangeable.
-    key = (workload, device, samples, Same(compute_model))
-    return _step_times_cache.get(key, lambda: _step_times(workload, device, samples, compute_model))
+    key = (workload, device, samples, IdentityKey(compute_model))
+    return _step_times_cache.get_or_compute(key, lambda: _step_times(workload, device, samples, compute_model))
 
 
 def _step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel) -> StepTimes:

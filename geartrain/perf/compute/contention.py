@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import Device
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.compute.kernel_class import COMPUTE_BOUND, kernel_class
 

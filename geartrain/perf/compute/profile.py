@@ -16,7 +16,7 @@ from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.read import read_json, record_input_file, validate_dataclass
 from geartrain.common.units import BANDWIDTH, SIZE
 from geartrain.common.write import write_files_atomically
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ComputeModel, OpCost, Roofline
 from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 from geartrain.perf.compute.embedding_lookup import lookup_seconds

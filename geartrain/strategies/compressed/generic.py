@@ -19,9 +19,9 @@ from geartrain.distributed.exchange.compressed_strategy import (
     ExchangeName,
     Feedback,
 )
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Equivalence, Proportion, Range, Requirements, Size
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,7 +64,13 @@ class Compressed(CompressedStrategy):
     """
 
     name = "compressed"
-    paper = papers.COMM_SURVEY
+    paper = Paper(
+        title="A Quantitative Survey of Communication Optimizations in Distributed Deep Learning",
+        authors="Shaohuai Shi, Zhenheng Tang, Xiaowen Chu, Chengjian Liu, Wei Wang, Bo Li",
+        year=2021,
+        venue="IEEE Network 35(3), arXiv 2005.13247",
+        section="abstract, the authors' code and their table of results; momentum correction (arXiv 1712.01887) from memory",
+    )
     effect = "lossy"
     requirements = Requirements(background_tasks=True, attachable=True)
 

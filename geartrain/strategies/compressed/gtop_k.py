@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from geartrain.distributed.compression import top_k
 from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig, Feedback
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Equivalence, Proportion, Requirements, Size
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,13 @@ class GTopK(CompressedStrategy):
     """
 
     name = "gtop_k"
-    paper = papers.GTOP_K
+    paper = Paper(
+        title="A Distributed Synchronous SGD Algorithm with Global Top-k Sparsification for Low Bandwidth Networks",
+        authors="Shaohuai Shi and others",
+        year=2019,
+        venue="arXiv 1901.04359",
+        section="from memory, and from the code of the survey arXiv 2005.13247",
+    )
     effect = "lossy"
     requirements = Requirements(background_tasks=True, attachable=True)
 

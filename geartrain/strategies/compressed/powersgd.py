@@ -12,16 +12,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.common.cache import Memo
+from geartrain.common.cache import LRUCache
 from geartrain.distributed.compression.base import at_least_fp32
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.exchange.all_reduce import start_all_reduce, sum_traffic_by_rank
 from geartrain.distributed.exchange.compressed_reduce import BucketCost, shared_generator
 from geartrain.distributed.exchange.cost import bucketed_step_cost, make_time_estimator
 from geartrain.perf.capture.accounting import repeated_region
-from geartrain.perf.capture.op_counter import ComputeTimeFn, record_op_costs
+from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.strategies import papers
 from geartrain.training.authoring import (
     BucketExchange,
     Context,
@@ -35,6 +34,7 @@ from geartrain.training.authoring import (
 )
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,7 +75,13 @@ class PowerSGD(Strategy):
     """
 
     name = "powersgd"
-    paper = papers.POWERSGD
+    paper = Paper(
+        title="PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization",
+        authors="Thijs Vogels, Sai Praneeth Karimireddy, Martin Jaggi",
+        year=2019,
+        venue="arXiv 1905.13727",
+        section="from memory, and from the authors' code, epfml/powersgd",
+    )
     effect = "lossy"
     requirements = Requirements(attachable=True)
     on_resize = "own"
@@ -105,7 +111,9 @@ class PowerSGD(Strategy):
         def bucket_cost(shapes: tuple[torch.Size, ...], dtype: torch.dtype) -> BucketCost:
             if shapes not in cost_by_shapes:
                 key = (self, shapes, dtype)
-                low_rank = _meta_buckets.get(key, lambda: LowRankBucket(*key, torch.device("meta"), torch.Generator()))
+                low_rank = _meta_buckets.get_or_compute(
+                    key, lambda: LowRankBucket(*key, torch.device("meta"), torch.Generator())
+                )
                 cost_by_shapes[shapes] = _bucket_cost(low_rank, placement, estimate_time)
             return cost_by_shapes[shapes]
 
@@ -301,7 +309,7 @@ class LowRankExchange(BucketExchange):
         self._shared_rng.set_state(state["shared"])
 
 
-_meta_buckets: Memo[LowRankBucket] = Memo(512)
+_meta_buckets: LRUCache[LowRankBucket] = LRUCache(512)
 """Cache of buckets on the meta device, used by the analytical cost model."""
 
 

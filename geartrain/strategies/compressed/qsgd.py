@@ -8,8 +8,8 @@ from typing import Annotated
 from geartrain.distributed.compression import qsgd
 from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.strategies import papers
 from geartrain.training.authoring import Count, Range, Requirements, Size
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +42,13 @@ class QSGD(CompressedStrategy):
     """
 
     name = "qsgd"
-    paper = papers.QSGD
+    paper = Paper(
+        title="QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding",
+        authors="Dan Alistarh, Demjan Grubic, Jerry Li, Ryota Tomioka, Milan Vojnovic",
+        year=2017,
+        venue="arXiv 1610.02132",
+        section="from memory",
+    )
     effect = "lossy"
     requirements = Requirements(attachable=True)
 

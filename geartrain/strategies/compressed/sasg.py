@@ -20,7 +20,6 @@ from geartrain.distributed.compression.error_feedback import ErrorFeedback
 from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.exchange.compressed_reduce import bucket_specs, load_codec_state, shared_generator
 from geartrain.perf.capture.accounting import repeated_region
-from geartrain.strategies import papers
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
@@ -38,6 +37,7 @@ from geartrain.training.authoring import (
 )
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +81,13 @@ class SASG(Strategy):
     """
 
     name = "sasg"
-    paper = papers.SASG
+    paper = Paper(
+        title="Communication-Efficient Distributed Learning via Sparse and Adaptive Stochastic Gradient",
+        authors="Xiaoge Deng, Dongsheng Li, Tao Sun, Xicheng Lu",
+        year=2021,
+        venue="arXiv 2112.04088",
+        section="abstract; the rule for skipping is that of LASG, arXiv 2002.11360, and the outline is from memory",
+    )
     effect = "lossy"
     requirements = Requirements(data_dependent=True, attachable=True, closure=True)
     on_resize = "own"

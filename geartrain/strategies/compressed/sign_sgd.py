@@ -8,8 +8,8 @@ from typing import Literal
 from geartrain.distributed.compression.sign import ScaledSign, Sign
 from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.strategies import papers
 from geartrain.training.authoring import Requirements, Size
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +44,13 @@ class SignSGD(CompressedStrategy):
     """
 
     name = "sign_sgd"
-    paper = papers.SIGN_SGD
+    paper = Paper(
+        title="signSGD with Majority Vote is Communication Efficient And Fault Tolerant",
+        authors="Jeremy Bernstein, Jiawei Zhao, Kamyar Azizzadenesheli, Anima Anandkumar",
+        year=2018,
+        venue="arXiv 1810.05165",
+        section="from memory, as is error feedback, arXiv 1901.09847; also from the code of epfml/powersgd",
+    )
     effect = "lossy"
     requirements = Requirements(attachable=True)
 

@@ -9,8 +9,8 @@ from geartrain.distributed.compression import terngrad
 from geartrain.distributed.exchange.all_reduce import AllReduce
 from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.strategies import papers
 from geartrain.training.authoring import Requirements, Size
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,7 +44,13 @@ class TernGrad(CompressedStrategy):
     """
 
     name = "terngrad"
-    paper = papers.TERNGRAD
+    paper = Paper(
+        title="TernGrad: Ternary Gradients to Reduce Communication in Distributed Deep Learning",
+        authors="Wei Wen and others",
+        year=2017,
+        venue="arXiv 1705.07878",
+        section="from memory",
+    )
     effect = "lossy"
     requirements = Requirements(attachable=True)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from geartrain.distributed.compression import top_k
 from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig, Feedback
 from geartrain.distributed.exchange.gather_sum import GatherSum
-from geartrain.strategies import papers
+from geartrain.strategies.compressed.generic import Compressed
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Equivalence, Proportion, Requirements, Size
 
@@ -48,7 +48,7 @@ class TopK(CompressedStrategy):
     """
 
     name = "top_k"
-    paper = papers.COMM_SURVEY
+    paper = Compressed.paper
     effect = "lossy"
     requirements = Requirements(attachable=True)
 

@@ -16,7 +16,6 @@ from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.compute import step_times
-from geartrain.strategies import papers
 from geartrain.training.authoring import (
     Batches,
     Context,
@@ -39,6 +38,7 @@ from geartrain.training.core.backward import (
     weighted_backward,
 )
 from geartrain.training.core.buckets import assign_buckets, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +79,14 @@ class ABSSGD(Strategy):
     """
 
     name = "abs_sgd"
-    paper = papers.ABS_SGD
+    paper = Paper(
+        title="ABS-SGD: A Delayed Synchronous Stochastic Gradient Descent Algorithm with Adaptive Batch Size for "
+        "Heterogeneous GPU Clusters",
+        authors="Xin Zhou, Ling Chen, Houming Wu",
+        year=2023,
+        venue="arXiv 2308.15164",
+        section="abstract; the start rule, weighting and data are our interpretation, the analytical models are derived",
+    )
     effect = "late"
     matches_single_process = False
     requirements = Requirements(background_tasks=True, dynamic_batch_size=True)

@@ -16,7 +16,6 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, OpCost, Placement, Workload
 from geartrain.distributed.exchange.grad_reduce import make_grad_reducer
 from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import AllReduceAlgorithm, Synchronous
 from geartrain.training.authoring import (
     BucketExchange,
@@ -36,6 +35,7 @@ from geartrain.training.authoring import (
     Worker,
 )
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +81,13 @@ class AdaScale(Strategy):
     """
 
     name = "adascale"
-    paper = papers.ADASCALE
+    paper = Paper(
+        title="AdaScale SGD: A User-Friendly Algorithm for Distributed Training",
+        authors="Tyler B. Johnson, Pulkit Agrawal, Haijie Gu, Carlos Guestrin",
+        year=2020,
+        venue="arXiv 2007.05105",
+        section="section 3 of the earlier version, which was read in full, and this abstract; `scale` as in FairScale",
+    )
     effect = "rescaled"
     requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"

@@ -18,7 +18,6 @@ from geartrain.distributed.exchange.cost import grouped_step_cost
 from geartrain.distributed.exchange.fusion import fuse_tensors
 from geartrain.distributed.exchange.grad_reduce import AsyncGradReducer
 from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
     BucketExchange,
@@ -32,6 +31,7 @@ from geartrain.training.authoring import (
     bucketed_hooks,
 )
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 MEASURED_STEPS = 2
 """Number of initial steps that are profiled."""
@@ -70,7 +70,13 @@ class MGWFBP(Strategy):
     """
 
     name = "mg_wfbp"
-    paper = papers.MG_WFBP
+    paper = Paper(
+        title="MG-WFBP: Efficient Data Communication for Distributed Synchronous SGD Algorithms",
+        authors="Shaohuai Shi, Xiaowen Chu, Bo Li",
+        year=2019,
+        venue="arXiv 1811.11141",
+        section="from the code of the survey arXiv 2005.13247",
+    )
     requirements = Requirements(attachable=True, timing_dependent=True)
     on_resize = "equal"
 

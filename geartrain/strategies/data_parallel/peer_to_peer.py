@@ -20,7 +20,6 @@ from geartrain.distributed.exchange.sharded_optimizer import (
     shard_layout,
     shard_sizes,
 )
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
@@ -80,7 +79,7 @@ class PeerToPeer(Strategy):
     """
 
     name = "peer_to_peer"
-    paper = papers.PS_P2P_RING
+    paper = Synchronous.paper
     requirements = Requirements()
     attach_unsupported_reason = (
         "each worker updates a part of the model with an optimizer of its own; yours would step with all of it"

@@ -8,9 +8,9 @@ from typing import Any
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.strategies import papers
 from geartrain.training.authoring import Context, Requirements, StepHooks, Strategy, StrategyError, TrainingLoop
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +46,13 @@ class PipeSGD(Strategy):
     """
 
     name = "pipe_sgd"
-    paper = papers.PIPE_SGD
+    paper = Paper(
+        title="Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep Net Training",
+        authors="Youjie Li and others",
+        year=2018,
+        venue="arXiv 1811.03619",
+        section="from memory: a pipeline of width 2, without compression; the analytical model is derived",
+    )
     effect = "late"
     matches_single_process = False
     requirements = Requirements(attachable=True)

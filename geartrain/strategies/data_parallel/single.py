@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.strategies import papers
+from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
     Context,
     Count,
@@ -44,7 +44,7 @@ class Single(Strategy):
     """
 
     name = "single"
-    paper = papers.PS_P2P_RING
+    paper = Synchronous.paper
     requirements = Requirements(attachable=True)
 
     num_microbatches: Count = 1

@@ -9,7 +9,6 @@ from typing import Literal, get_args
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload, sum_traffic
 from geartrain.distributed.exchange.grad_reduce import make_grad_reducer
-from geartrain.strategies import papers
 from geartrain.training.authoring import (
     BucketExchange,
     Context,
@@ -26,6 +25,7 @@ from geartrain.training.authoring import (
     bucketed_hooks,
 )
 from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.core.strategy import Paper
 
 AllReduceAlgorithm = Literal["native", "ring", "halving_doubling", "tree", "hierarchical"]
 
@@ -68,7 +68,13 @@ class Synchronous(Strategy):
     """
 
     name = "synchronous"
-    paper = papers.PS_P2P_RING
+    paper = Paper(
+        title="Performance Analysis and Comparison of Distributed Machine Learning Systems",
+        authors="Salem Alqahtani, Murat Demirbas",
+        year=2019,
+        venue="arXiv 1909.02061",
+        section="abstract; the analytical models are derived, the paper's own were not read",
+    )
     requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"
     search_space = {

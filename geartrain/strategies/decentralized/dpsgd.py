@@ -45,7 +45,6 @@ from geartrain.distributed.averaging.replica_groups import (
 from geartrain.distributed.collectives.p2p import post_exchange, wait_all
 from geartrain.distributed.collectives.survivors import average_over_survivors
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
     BucketExchange,
@@ -62,6 +61,7 @@ from geartrain.training.authoring import (
     Worker,
 )
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +100,14 @@ class DPSGD(Strategy):
     """
 
     name = "dpsgd"
-    paper = papers.AD_PSGD_SPECTRAL
+    paper = Paper(
+        title="Improving Efficiency in Large-Scale Decentralized Distributed Training",
+        authors="Wei Zhang and others",
+        year=2020,
+        venue="arXiv 2002.01119",
+        section="abstract; D-PSGD is arXiv 1705.09056, AD-PSGD arXiv 1710.06952, hierarchical arXiv 1907.05701; the "
+        "analytical models are derived",
+    )
     effect = "gossip"
     requirements = Requirements(attachable=True)
     on_resize = "own"

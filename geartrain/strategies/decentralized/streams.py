@@ -13,12 +13,11 @@ from torch import Tensor
 from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging import mixing
-from geartrain.distributed.averaging.flat_model import FlatModel
+from geartrain.distributed.averaging.model_average import FlatModel
 from geartrain.distributed.averaging.replica_groups import average_with_buffers
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.grad_reduce import make_grad_reducer
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
     Batch,
@@ -35,6 +34,7 @@ from geartrain.training.authoring import (
     Worker,
 )
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 _EXACT = Synchronous(overlap=False, bucket_size=None)
 
@@ -79,7 +79,13 @@ class Streams(Strategy):
     """
 
     name = "streams"
-    paper = papers.STREAMS
+    paper = Paper(
+        title="Scaling-up Distributed Processing of Data Streams for Machine Learning",
+        authors="Matthew Nokleby, Haroon Raja, Waheed U. Bajwa",
+        year=2020,
+        venue="arXiv 2005.08854",
+        section="abstract and first page; the methods are from memory, AD-SGD from arXiv 1704.07888",
+    )
     effect = "gossip"
     attach_unsupported_reason = "it decides which samples of the stream are used; a loop reads its own data"
     on_resize = "own"

@@ -7,12 +7,12 @@ from typing import Annotated, Literal
 
 from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
 from geartrain.distributed.exchange.schedule import PeriodicSchedule
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.cocod_sgd import CoCoDSGD
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.authoring import Context, Equivalence, Range, StepHooks, StrategyError, TrainingLoop
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,13 @@ class DaSGD(ModelAveraging):
     """
 
     name = "dasgd"
-    paper = papers.DASGD
+    paper = Paper(
+        title="DaSGD: Squeezing SGD Parallelization Performance in Distributed Training Using Delayed Averaging",
+        authors="Qinggang Zhou, Yawen Zhang, Pengcheng Li, Xiaoyong Liu, Jun Yang, Runsheng Wang, Ru Huang",
+        year=2020,
+        venue="arXiv 2006.00441",
+        section="abstract and the authors' code, whose training script has these defaults",
+    )
     matches_single_process = False
 
     delay: int = 1

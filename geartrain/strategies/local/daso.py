@@ -13,7 +13,6 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.node_groups import NodeAverage, intra_node_collective_cost, node_average_cost
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload, sum_traffic
 from geartrain.distributed.exchange.grad_reduce import AsyncGradReducer
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.dasgd import DaSGD
 from geartrain.strategies.local.local_sgd import LocalSGD
@@ -32,6 +31,7 @@ from geartrain.training.authoring import (
 )
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.initial_sync import broadcast_initial_state
+from geartrain.training.core.strategy import Paper
 
 _IMPROVEMENT_RATIO, _PLATEAU_EPOCHS = 0.95, 2
 """An epoch improves if its loss is below this ratio of the best; this many may fail to in a row."""
@@ -90,7 +90,13 @@ class DASO(Strategy):
     """
 
     name = "daso"
-    paper = papers.DASO
+    paper = Paper(
+        title="Accelerating Neural Network Training with Distributed Asynchronous and Selective Optimization (DASO)",
+        authors="Daniel Coquelin and others",
+        year=2022,
+        venue="Journal of Big Data 9:14, arXiv 2104.05588",
+        section="abstract, introduction and the authors' code, whose defaults these are",
+    )
     effect = "local"
     requirements = Requirements(attachable=True)
     on_resize = "own"

@@ -8,9 +8,9 @@ import torch
 
 from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
 from geartrain.distributed.exchange.schedule import PeriodicSchedule
-from geartrain.strategies import papers
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.authoring import Context, Count, Equivalence, Momentum, Positive, StepHooks, TrainingLoop
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,13 @@ class DiLoCo(ModelAveraging):
     """
 
     name = "diloco"
-    paper = papers.DILOCO
+    paper = Paper(
+        title="DiLoCo: Distributed Low-Communication Training of Language Models",
+        authors="Arthur Douillard and others",
+        year=2023,
+        venue="arXiv 2311.08105",
+        section="algorithm 1, from memory",
+    )
     matches_single_process = False
 
     period: Count = 20

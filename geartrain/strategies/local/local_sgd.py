@@ -9,10 +9,10 @@ from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.exchange.schedule import PeriodicSchedule
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Context, Equivalence, NoOpHooks, StepHooks, StrategyError, TrainingLoop
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,13 @@ class LocalSGD(ModelAveraging):
     """
 
     name = "local_sgd"
-    paper = papers.LOCAL_SGD
+    paper = Paper(
+        title="Local SGD Converges Fast and Communicates Little",
+        authors="Sebastian U. Stich",
+        year=2018,
+        venue="arXiv 1805.09767",
+        section="from memory; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the default period is our choice",
+    )
 
     warmup: int = 0
     weights: Literal["samples", "equal"] = "samples"

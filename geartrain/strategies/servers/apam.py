@@ -19,8 +19,8 @@ from geartrain.distributed.servers.async_server import (
     ServerOptimizer,
 )
 from geartrain.distributed.servers.async_server_cost import async_server_step_cost
-from geartrain.strategies import papers
 from geartrain.training.authoring import Context, Momentum, Positive, Stateful, StrategyError, Task
+from geartrain.training.core.strategy import Paper
 
 _KERNELS = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17), "amsgrad": (7, 20)}
 """For each rule, the number of kernels per update and the number of tensor reads and writes."""
@@ -71,7 +71,13 @@ class APAM(AsyncServerStrategy):
     """
 
     name = "apam"
-    paper = papers.APAM
+    paper = Paper(
+        title="Parallel and Distributed Asynchronous Adaptive Stochastic Gradient Methods",
+        authors="Yangyang Xu, Yibo Xu, Yonggui Yan, Colin Sutcher-Shepard, Leopold Grinberg, Jie Chen",
+        year=2020,
+        venue="arXiv 2002.09095",
+        section="algorithm 1, the distributed version; the rule as in the authors' code; the analytical models are derived",
+    )
     matches_single_process = False
 
     rule: Literal["amsgrad", "adam", "momentum", "sgd"] = "amsgrad"

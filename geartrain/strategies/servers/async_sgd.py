@@ -19,9 +19,9 @@ from geartrain.distributed.servers.async_server import (
     StalePolicy,
 )
 from geartrain.distributed.servers.async_server_cost import async_server_step_cost
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Count, Equivalence, Stateful, StrategyError, Task
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +65,13 @@ class AsyncSGD(AsyncServerStrategy):
     """
 
     name = "async_sgd"
-    paper = papers.GEN_ASYNC
+    paper = Paper(
+        title="Distributed SGD Generalizes Well Under Asynchrony",
+        authors="Jayanth Regatti, Gaurav Tendolkar, Yi Zhou, Abhishek Gupta, Yingbin Liang",
+        year=2019,
+        venue="57th Allerton Conference, arXiv 1909.13391",
+        section="abstract; the algorithm is the standard interpretation of it, the analytical models are derived",
+    )
 
     grads_per_update: Count | None = 1
     max_staleness: int | None = None

@@ -20,7 +20,6 @@ from geartrain.distributed.servers.async_server import (
     single_server_roles,
 )
 from geartrain.distributed.servers.async_server_cost import PushInterval, async_server_step_cost
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.authoring import (
     Batches,
@@ -45,6 +44,7 @@ from geartrain.training.core.backward import (
     step_optimizer,
 )
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters, trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 _SERVING = AsyncServerConfig(grads_per_update=1)
 
@@ -84,7 +84,13 @@ class DPSGDHybrid(Strategy):
     """
 
     name = "dpsgd_hybrid"
-    paper = papers.DPSGD_HYBRID
+    paper = Paper(
+        title="Scaling up Stochastic Gradient Descent for Non-convex Optimisation",
+        authors="Saad Mohamad, Hamad Alamri, Abdelhamid Bouchachia",
+        year=2022,
+        venue="Machine Learning, arXiv 2210.02882",
+        section="abstract and introduction; the server's rule is our choice; HOGWILD! is arXiv 1106.5730",
+    )
     effect = "asynchronous"
     requirements = Requirements(background_tasks=True)
     attach_unsupported_reason = (

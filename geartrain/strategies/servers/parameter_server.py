@@ -8,7 +8,6 @@ from typing import Literal
 
 from geartrain.distributed.servers.partition import ServerPartition
 from geartrain.distributed.servers.sync_server import SyncServerStrategy
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Equivalence, RankCount, Roles, ServicePlacement, Size, StrategyError
 
@@ -50,7 +49,7 @@ class ParameterServer(SyncServerStrategy):
     """
 
     name = "parameter_server"
-    paper = papers.PS_P2P_RING
+    paper = Synchronous.paper
     search_space = {
         "servers": (),
         "placement": ("dedicated", "colocated"),

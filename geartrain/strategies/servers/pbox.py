@@ -8,10 +8,10 @@ from typing import Literal
 
 from geartrain.distributed.servers.partition import ServerPartition, rack_workers
 from geartrain.distributed.servers.sync_server import SyncServerStrategy
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.servers.parameter_server import ParameterServer
 from geartrain.training.authoring import Equivalence, RankCount, Roles, ServicePlacement, Size, StrategyError
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +52,13 @@ class PBox(SyncServerStrategy):
     """
 
     name = "pbox"
-    paper = papers.PBOX
+    paper = Paper(
+        title="Parameter Box: High Performance Parameter Servers for Efficient Distributed Deep Neural Network Training",
+        authors="Liang Luo and others",
+        year=2018,
+        venue="SysML, arXiv 1801.09805",
+        section="abstract and introduction, also of arXiv 1805.07891; the analytical models are derived",
+    )
     search_space = {"placement": ("dedicated", "colocated"), "racks": ("2", "4"), "nics": ("4",)}
 
     racks: RankCount = 1

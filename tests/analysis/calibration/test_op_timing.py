@@ -5,7 +5,7 @@ import pytest
 from geartrain.analysis.calibration.op_timing import _build_entries, measure_table
 from geartrain.common.errors import TaskError
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import MeasuredCompute, OpCost
 from geartrain.perf.compute.timing_table import TimingTable
 

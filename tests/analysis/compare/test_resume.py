@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from geartrain.analysis.compare.cell import read_result
 from geartrain.analysis.compare.folder import diff_configs
 from geartrain.analysis.compare.runner import run_grid
-from geartrain.analysis.compare.saved_results import read_result
 from geartrain.common.errors import ConfigurationError, DeadlockError
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 

@@ -6,7 +6,8 @@ import pytest
 
 from geartrain.analysis.compare.cell import RESULT_KEYS
 from geartrain.analysis.compare.faults import FAULT_KEYS
-from geartrain.analysis.compare.runner import describe_outcome, num_runs, run_grid
+from geartrain.analysis.compare.runner import describe_outcome, run_grid
+from geartrain.analysis.compare.runs import num_runs
 from geartrain.common.errors import ConfigurationError, DeadlockError, NonFiniteLossError, PlacementError, TaskError
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import ROOFLINE

@@ -6,7 +6,7 @@ import pytest
 
 from geartrain.analysis.planner.convolutions import ConvShape, conv_choices, iter_convolutions
 from geartrain.analysis.planner.knapsack import solve_knapsack
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.perf.workload.spec import Kernel, Layer, Workload
 

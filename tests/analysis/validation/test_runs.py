@@ -11,8 +11,7 @@ from geartrain.analysis.validation import runs
 from geartrain.analysis.validation.case_runner import CaseOutcome, CaseRunner, bandwidth_term, phase_means
 from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, load_grids
 from geartrain.analysis.validation.runs import COLUMNS, describe_outcome, run_cases, runs_section
-from geartrain.analysis.validation.section import ValidationSection
-from geartrain.analysis.validation.table import print_section, section_table, validation_json
+from geartrain.analysis.validation.section import ValidationSection, print_section, section_table, validation_json
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated.engine import EmulatedEngine
 from tests.analysis.validation.outcomes import case, outcome

@@ -19,8 +19,9 @@ from scipy.optimize import linprog
 
 import geartrain.engines.simulated.core.network as network_module
 from geartrain.engines.simulated.core.network import FluidNetwork
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.overrides import LinkOverride, Overrides
-from geartrain.perf.cluster.spec import Cluster, Device, LinkSpec, Matrix, NodeGroup, Star, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, NodeGroup, Star, TwoLevel
 from geartrain.perf.cluster.topology import Topology, build_topology
 from geartrain.perf.comm.collectives import plan_collective
 from tests.engines.simulated.maxmin_reference import (

@@ -11,7 +11,7 @@ from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.tracer import trace_workload
 from geartrain.perf.capture import accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import Roofline, step_times
 from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec, Workload
 

@@ -3,16 +3,16 @@
 import pytest
 
 from geartrain.common.errors import ConfigurationError, UnitError, UnknownNameError
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import (
     ConstantCompute,
     MeasuredCompute,
     OpCost,
     Roofline,
-    parse_compute,
     step_times,
     update_op_cost,
 )
+from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.compute.timing_table import TimingEntry, TimingTable
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 

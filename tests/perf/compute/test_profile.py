@@ -3,10 +3,11 @@
 import pytest
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.perf.cluster.spec import Device
-from geartrain.perf.compute.compute import KernelLaunch, OpCost, Roofline, parse_compute, step_times
+from geartrain.perf.cluster.device import Device
+from geartrain.perf.compute.compute import KernelLaunch, OpCost, Roofline, step_times
 from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 from geartrain.perf.compute.embedding_lookup import lookup_seconds
+from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.compute.profile import DeviceProfile, HostOverheads, ProfiledCompute, load_profile
 from geartrain.perf.compute.timing_table import TimingEntry, TimingTable
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload

@@ -8,7 +8,8 @@ from benchmarks.profiles import DEVICES, HOST, make
 from geartrain.analysis.studies.dlrm import GPUS, MODELS, simulate_step
 from geartrain.perf.cluster import origin_of
 from geartrain.perf.cluster.measured import ORIGINS
-from geartrain.perf.compute.compute import OpCost, parse_compute
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.compute.profile import ProfiledCompute, list_profiles, load_profile
 from geartrain.perf.workload.spec import EmbeddingLookup
 

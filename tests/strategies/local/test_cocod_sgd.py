@@ -11,7 +11,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
 from geartrain.perf.step_cost import Traffic
 from geartrain.strategies import parse
-from geartrain.strategies.local.cocod_sgd.batch_balance import split_proportionally
+from geartrain.strategies.local.cocod_sgd import split_proportionally
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import StepRunner, sent_per_step
 from tests.conformance.tasks import CurveFitTask

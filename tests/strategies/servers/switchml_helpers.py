@@ -5,9 +5,8 @@ import math
 
 import numpy as np
 
-from geartrain.strategies.servers.switchml.protocol.stream import WorkerStream
+from geartrain.strategies.servers.switchml.protocol.stream import RetransmissionTimer, WorkerStream
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
-from geartrain.strategies.servers.switchml.protocol.timer import RetransmissionTimer
 
 
 class LossyNetwork:

@@ -18,9 +18,8 @@ from geartrain.strategies.servers.switchml.protocol.quantization import (
     FixedScaleQuantizer,
     IdentityQuantizer,
 )
-from geartrain.strategies.servers.switchml.protocol.stream import WorkerStream, extra_packets
+from geartrain.strategies.servers.switchml.protocol.stream import RetransmissionTimer, WorkerStream, extra_packets
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
-from geartrain.strategies.servers.switchml.protocol.timer import RetransmissionTimer
 from tests.strategies.servers.switchml_helpers import LossyNetwork, aggregate
 
 SHAPES = st.tuples(

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, count
 
-from geartrain.common.cache import Memo, Same
+from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.units import format_size, format_time
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.fsdp_units import all_shards_nonempty, group_into_units, padded_shard_numel
@@ -81,7 +81,7 @@ class Units:
         return list(accumulate((layer.activation for layer in self.workload.layers), initial=0.0))
 
 
-_UNITS: Memo[Units] = Memo(64)
+_UNITS: LRUCache[Units] = LRUCache(64)
 
 
 @dataclass(frozen=True, eq=False)
@@ -100,7 +100,7 @@ class Shards:
 
     @cached_property
     def units(self) -> Units:
-        return _UNITS.get(Same(self.workload), lambda: Units(self.workload))
+        return _UNITS.get_or_compute(IdentityKey(self.workload), lambda: Units(self.workload))
 
     def part_numel(self, at: int, *, summed: bool = False) -> int:
         """Elements of a unit that each worker has room for; with `summed` of those that get a gradient."""

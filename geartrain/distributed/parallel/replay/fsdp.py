@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from geartrain.common.cache import Memo, Same
+from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.torch_compat import run_backward, without_dispatch
 from geartrain.distributed.parallel.apply.fsdp import model_units
 from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives
@@ -91,7 +91,7 @@ class _Layout:
     watched: Sequence[tuple[str, int]]
 
 
-_LAYOUTS: Memo[_Layout] = Memo(16)
+_LAYOUTS: LRUCache[_Layout] = LRUCache(16)
 
 
 def _layout(task: Task, model: nn.Module) -> _Layout:
@@ -170,7 +170,9 @@ class Motions:
             state = task.workload.optimizer_state if isinstance(task, WorkloadTask) else None
             self._update = partial(step_optimizer_on_host, task, self._optimizer, state)
         self._all_hold_some = all_shards_nonempty([tuple(p.shape) for p in self._parameters], sharding.dp_shard)
-        self._root, self._units = self._laid_out(_LAYOUTS.get(Same(task), lambda: _layout(task, self.model)), sharding)
+        self._root, self._units = self._laid_out(
+            _LAYOUTS.get_or_compute(IdentityKey(task), lambda: _layout(task, self.model)), sharding
+        )
         self._unit_of = {p: at for at, unit in enumerate(self._units) for p in unit.parameters}
         self._here = len(self._units)
         self._hooks: list[RemovableHandle] = [p.register_post_accumulate_grad_hook(self._arrived) for p in self._own]
@@ -342,8 +344,8 @@ class Repeated:
         extents = {parameter.shape[0] for parameter in task.workload.parameters}
         alike = tuple(local_shard_rows(extent, collectives.size, collectives.place) for extent in sorted(extents))
         self._collectives = collectives
-        self._notes = _NOTES.get(
-            (Same(task), sharding, alike), lambda: _Notes(task, sharding, collectives.size, collectives.place)
+        self._notes = _NOTES.get_or_compute(
+            (IdentityKey(task), sharding, alike), lambda: _Notes(task, sharding, collectives.size, collectives.place)
         )
         self.model = self._notes.model
 
@@ -382,7 +384,7 @@ class _Notes:
         return self._written.written(self._motions.assemble)
 
 
-_NOTES: Memo[_Notes] = Memo(64)
+_NOTES: LRUCache[_Notes] = LRUCache(64)
 
 
 @lru_cache(maxsize=1 << 14)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geartrain.perf.cluster.spec import Device
+from geartrain.perf.cluster.device import Device
 
 
 @dataclass(frozen=True)

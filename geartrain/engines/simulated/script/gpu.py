@@ -7,19 +7,19 @@ work cannot run is logged as waiting for other ranks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from geartrain.common.torch_compat import TENSOR_ITEM_OP
 from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
+from geartrain.engines.simulated.core.scheduler import SimThread
 from geartrain.engines.simulated.core.streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
-from geartrain.engines.simulated.script.client import SchedulerClient, get_client
 from geartrain.perf.capture import accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.compute import OpCost
@@ -29,11 +29,21 @@ _MATMULS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
 _CONVOLUTIONS = ("convolution", "convolution_backward")
 
 
+class GpuClient(Protocol):
+    """The part of `SchedulerClient` that a simulated GPU uses."""
+
+    sim_thread: SimThread
+    on_blocked: Callable[[], None]
+
+    def send(self, verb: str, *arguments: Any) -> None: ...
+
+
 class SimulatedGpu:
     """Charges the time of a rank's GPU operators to its streams.
 
     Args:
         client: Scheduler client of the rank's main thread.
+        get_client: Returns the scheduler client of the calling thread.
         devices: The GPUs visible to the script.
         costs, op_times: Operator costs and times. Without `op_times`, operators take no time.
         speed_sampler: Supplies the GPU's current slowdown.
@@ -42,7 +52,8 @@ class SimulatedGpu:
 
     def __init__(
         self,
-        client: SchedulerClient,
+        client: GpuClient,
+        get_client: Callable[[], GpuClient],
         devices: FakeGpuSpec,
         costs: OpCostCache,
         op_times: OpTimeCache | None,
@@ -56,6 +67,7 @@ class SimulatedGpu:
             speed_sampler,
             mode,
         )
+        self._get_client = get_client
         self.devices, self.streams = devices, GpuTimeline(client.sim_thread, self._on_stall)
         self._supports_tf32, self._tf32_costs = devices.capability >= (8, 0), dict[int, tuple[OpCost, OpCost]]()
         self.report: FakeCudaReport
@@ -117,7 +129,7 @@ class SimulatedGpu:
     @contextmanager
     def on_stream(self) -> Iterator[None]:
         """Timestamp requests with the end time of the current stream, without blocking the host."""
-        thread = get_client().sim_thread
+        thread = self._get_client().sim_thread
         now, thread.now = thread.now, self.streams.end_time()
         try:
             yield

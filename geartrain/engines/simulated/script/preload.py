@@ -16,7 +16,7 @@ _MAX_SCANNED_FILES = 50
 
 
 def preload_torch_modules(main: MainModule) -> None:
-    """Import the PyTorch modules that a program references, and the compiler only if it may be needed.
+    """Import the PyTorch modules that a program references, and always `torch._dynamo`, which is slow to import.
 
     Other packages are not preloaded, because they may read the rank's environment or keep state at import time.
     """
@@ -31,7 +31,7 @@ def preload_torch_modules(main: MainModule) -> None:
 
 
 def _scan_program_imports(files: Sequence[Path], folder: Path) -> set[str]:
-    """Follow the local imports of `files`. Return (external names, local top-level packages)."""
+    """Follow the local imports of `files`, and return the external names that they reference."""
     names = {"torch.nn.parallel"}
     to_scan = list(files)
     for path in to_scan:  # grows during the loop

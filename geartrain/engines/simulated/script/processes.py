@@ -22,14 +22,20 @@ from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.compiler import disable_compile_for_package
 from geartrain.common.usercode.stack_frames import SourceLocation, user_stack
 from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
-from geartrain.engines.simulated.core.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.core.scheduler import SimThread
 from geartrain.engines.simulated.desync import DesyncDetector
 from geartrain.engines.simulated.fabric import Fabric, RankState, SimThreadState
 from geartrain.engines.simulated.fake_cuda import FakeGpuSpec
+from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.node_faults import abort_on_node_loss
 from geartrain.engines.simulated.ranks import run_and_collect
-from geartrain.engines.simulated.script.client import MAX_STACK_FRAMES, NewThreadInfo, RankProcessState, SchedulerClient
+from geartrain.engines.simulated.script.client import (
+    MAX_STACK_FRAMES,
+    NewThreadInfo,
+    RankProcessState,
+    SchedulerClient,
+    get_client,
+)
 from geartrain.engines.simulated.script.context import RankSetup
 from geartrain.engines.simulated.script.gpu import SimulatedGpu
 from geartrain.engines.simulated.script.proxy import RankDisconnected, RankProxy, RankProxyState
@@ -213,7 +219,7 @@ def _run_child(
                 int(program.environment[rank][name]) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")
             )
             devices = FakeGpuSpec.from_device(device, max(devices_per_node, local_world_size), local_rank)
-            shared.gpu = SimulatedGpu(client, devices, costs, op_times, speed_sampler, mode)
+            shared.gpu = SimulatedGpu(client, get_client, devices, costs, op_times, speed_sampler, mode)
         run_rank(program, RankSetup(placement, rank, program.seed, speed_sampler), client, mode)
     finally:
         os._exit(1)

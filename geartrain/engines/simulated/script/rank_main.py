@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import logging
 import multiprocessing.util
 import os
@@ -11,32 +12,42 @@ import signal
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import numpy.random  # which numpy itself would load in each rank
 import torch
+import torch.distributed
 import torch.multiprocessing
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from geartrain.common.errors import RankFailed, ScriptError
 from geartrain.common.seeding import derive_seed
-from geartrain.common.torch_compat import redirected_groups, reset_world
+from geartrain.common.torch_compat import Store, override_rendezvous, redirected_groups, reset_world
+from geartrain.common.torch_compat.compiler import KernelParameter, compiler_patches
 from geartrain.common.usercode.exit_guard import describe_exit_status
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.common.usercode.stack_frames import format_source_location, register_entry_point, user_stack
 from geartrain.engines.simulated.compute import OpTimingMode
-from geartrain.engines.simulated.script.client import RankProcessState, SchedulerClient, main_client, set_main_client
-from geartrain.engines.simulated.script.clock import install_clock
-from geartrain.engines.simulated.script.compile_hooks import install_compile_hooks
+from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
+from geartrain.engines.simulated.script.client import (
+    RankProcessState,
+    SchedulerClient,
+    get_client,
+    main_client,
+    set_main_client,
+)
+from geartrain.engines.simulated.script.clock import ScriptClock, install_clock
 from geartrain.engines.simulated.script.context import RankSetup, set_rank_setup
 from geartrain.engines.simulated.script.group import BACKEND
-from geartrain.engines.simulated.script.rpc import install_rpc_hooks
 from geartrain.engines.simulated.script.store import FileStore, RemoteStore, TCPStore
 from geartrain.perf.capture import accounting
+from geartrain.perf.capture.fused_cost import fused_kernel_cost
 from geartrain.perf.compute.compute import MissingDtypeWarning
+
+_HOST = "127.0.0.1"
 
 
 @dataclass(frozen=True)
@@ -230,3 +241,55 @@ def _reject_spawn(rank: int) -> None:
     for name in ("spawn", "start_processes"):
         setattr(spawn_module, name, make_stub(name))
         setattr(multiprocessing, name, make_stub(name))
+
+
+def install_compile_hooks(clock: ScriptClock | None) -> None:
+    """Install the `torch.compile` hooks in this rank's process.
+
+    Args:
+        clock: The rank's virtual clock, or None if it uses real time.
+
+    Compiled code takes virtual time; compiling does not.
+    """
+
+    @contextmanager
+    def compiling() -> Iterator[None]:
+        with accounting.uncharged(), clock.in_real_time() if clock else nullcontext():
+            yield
+
+    def on_kernel_run(parameters: Sequence[KernelParameter], arguments: Sequence[Any]) -> None:
+        accounting.charge(fused_kernel_cost(parameters, arguments))
+
+    patch_on_import(compiler_patches(compiling, on_kernel_run))
+
+
+def install_rpc_hooks(rank: int, world_size: int) -> None:
+    """Patch `init_rpc` in this rank's process, so that scripts can use `torch.distributed.rpc`.
+
+    Remote calls go over real sockets and take no virtual time.
+    """
+    module: Any = torch.distributed
+    make_store: Callable[..., Any] = module.TCPStore
+
+    def make_rpc_store() -> Store:
+        """Create a real TCP store, which PyTorch's native RPC threads can query."""
+        shared, is_master = RemoteStore("rpc/"), rank == 0
+        port = 0 if is_master else int(shared.get("port"))  # 0: any that is free
+        store = make_store(_HOST, port, world_size, is_master=is_master, wait_for_workers=False)
+        if is_master:
+            shared.set("port", str(store.port))
+        rpc_store: Store = store
+        return rpc_store
+
+    def patch(module: Any) -> None:
+        original_init = module.init_rpc
+
+        @functools.wraps(original_init)
+        def init_rpc(*args: Any, **kwargs: Any) -> None:
+            get_client().send("expect_external_waits")
+            with override_rendezvous(make_rpc_store, rank, world_size):
+                original_init(*args, **kwargs)
+
+        module.init_rpc = init_rpc
+
+    patch_on_import({"torch.distributed.rpc": patch})

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedQueue
-from geartrain.engines.simulated.control_log import SimulatedControlLog
+from geartrain.engines.simulated.control_plane import SimulatedControlLog
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
 from geartrain.engines.simulated.fabric import Fabric, RankState
 from geartrain.perf.trace.log import RankLog, Span, StepMark

@@ -45,7 +45,6 @@ from geartrain.distributed.cost_terms import (
     sum_traffic,
 )
 from geartrain.perf.compute.compute import update_op_cost
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time, layers_by_group, module_groups
 from geartrain.strategies.data_parallel.dear.reducer import DeARExchange, DeARReducer, Implementation, pick_faster
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
@@ -63,6 +62,7 @@ from geartrain.training.authoring import (
     StrategyError,
     TrainingLoop,
 )
+from geartrain.training.core.strategy import Paper
 
 _DEFAULT_THRESHOLD = 25 * 2**20
 _TUNING_BOUNDS = (10**6, 10**8)
@@ -100,7 +100,13 @@ class DeAR(Strategy):
     """
 
     name = "dear"
-    paper = papers.DEAR
+    paper = Paper(
+        title="DeAR: Accelerating Distributed Deep Learning with Fine-Grained All-Reduce Pipelining",
+        authors="Lin Zhang, Shaohuai Shi, Xiaowen Chu, Wei Wang, Bo Li, Chengjian Liu",
+        year=2023,
+        venue="ICDCS 2023, arXiv 2302.12445",
+        section="abstract and the authors' code; the analytical models are derived",
+    )
     requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"
     search_space = {

@@ -51,7 +51,6 @@ from geartrain.distributed.collectives.survivors import average_over_survivors, 
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, shard_layout
 from geartrain.perf.capture.meta_ops import copy_or_charge
-from geartrain.strategies import papers
 from geartrain.strategies.decentralized.adpsgd.averagers import (
     NO_PARTNERS,
     ActiveAverager,
@@ -59,6 +58,7 @@ from geartrain.strategies.decentralized.adpsgd.averagers import (
     PassiveAverager,
     SharedModel,
 )
+from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.authoring import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
 from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
@@ -100,7 +100,7 @@ class ADPSGD(Strategy):
     """
 
     name = "adpsgd"
-    paper = papers.AD_PSGD_SPECTRAL
+    paper = DPSGD.paper
     effect = "gossip"
     requirements = Requirements(any_source=True, background_tasks=True, timing_dependent=True)
     attach_unsupported_reason = (

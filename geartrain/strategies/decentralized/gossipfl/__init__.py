@@ -12,7 +12,6 @@ from geartrain.distributed.averaging.model_average import FlatTensors
 from geartrain.distributed.averaging.replica_groups import average_with_buffers
 from geartrain.distributed.compression.random_k import RandomK
 from geartrain.distributed.exchange.compressed_reduce import shared_generator
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.strategies.decentralized.gossipfl.peer_selection import PeerSelector, swap_with_peer
@@ -28,6 +27,7 @@ from geartrain.training.authoring import (
     TrainingLoop,
 )
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,7 +70,13 @@ class GossipFL(Strategy):
     """
 
     name = "gossipfl"
-    paper = papers.GOSSIPFL
+    paper = Paper(
+        title="GossipFL: A Decentralized Federated Learning Framework With Sparsified and Adaptive Communication",
+        authors="Zhenheng Tang, Shaohuai Shi, Bo Li, Xiaowen Chu",
+        year=2023,
+        venue="IEEE TPDS 34(3), first as SAPS-PSGD in arXiv 2002.09692",
+        section="abstracts, the appendix and the authors' code",
+    )
     effect = "gossip"
     requirements = Requirements(attachable=True, timing_dependent=True)
     on_resize = "own"

@@ -10,9 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.distributed.averaging import mixing
-from geartrain.distributed.averaging.flat_model import FlatModel
+from geartrain.distributed.averaging.model_average import FlatModel
 from geartrain.distributed.averaging.replica_groups import average_with_buffers
-from geartrain.strategies import papers
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.strategies.decentralized.pc_asgd.stale_models import NeighbourModel, StaleModelExchange
 from geartrain.training.authoring import (
@@ -26,6 +25,7 @@ from geartrain.training.authoring import (
     StrategyError,
     TrainingLoop,
 )
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +67,13 @@ class PCASGD(Strategy):
     """
 
     name = "pc_asgd"
-    paper = papers.PC_ASGD
+    paper = Paper(
+        title="Asynchronous Training Schemes in Distributed Learning with Time Delay",
+        authors="Haoxiang Wang, Zhanhong Jiang, Chao Liu, Soumik Sarkar, Dongxiang Jiang, Young M. Lee",
+        year=2022,
+        venue="arXiv 2208.13154",
+        section="abstract; the formulas are reconstructed; DC-ASGD is arXiv 1609.08326",
+    )
     effect = "gossip"
     requirements = Requirements(attachable=True)
     on_resize = "own"

@@ -32,7 +32,6 @@ from geartrain.models.tracing.tracer import copy_to_meta
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.workload.spec import Block
 from geartrain.perf.workload.stages import as_block_chain, merge_tied_blocks
-from geartrain.strategies import papers
 from geartrain.strategies.model_parallel.gear import planning
 from geartrain.strategies.model_parallel.gear.async_workers import AsyncBottomWorker, AsyncGearLimits, AsyncTopWorker
 from geartrain.strategies.model_parallel.gear.cost import GearCost
@@ -49,6 +48,7 @@ from geartrain.training.authoring import (
     Task,
     Worker,
 )
+from geartrain.training.core.strategy import Paper
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +100,13 @@ class Gear(Strategy):
     """
 
     name = "gear"
-    paper = papers.GEAR_TRAINING
+    paper = Paper(
+        title="Gear Training: A new way to implement high-performance model-parallel training",
+        authors="Hao Dong, Shuai Li, Dongchang Xu, Yi Ren, Di Zhang",
+        year=2018,
+        venue="arXiv 1806.03925",
+        section="abstract: the model split, its parts trained separately at different speeds; all else is our choice",
+    )
     effect = "asynchronous"
     requirements = Requirements(background_tasks=True, sequential_model=True, modules=True)
     attach_unsupported_reason = (

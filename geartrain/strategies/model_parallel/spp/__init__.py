@@ -40,7 +40,6 @@ from geartrain.distributed.parallel.uneven.list_scheduling import (
 from geartrain.distributed.parallel.uneven.partitioner import balance_chunks, partition_stages
 from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan, parse_plan
 from geartrain.perf.workload.stages import as_block_chain
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.spp import cost
@@ -57,6 +56,7 @@ from geartrain.training.authoring import (
     Task,
     Worker,
 )
+from geartrain.training.core.strategy import Paper
 
 SPPSchedule = Literal["list", "gpipe", "1f1b", "interleaved"]
 DeviceOrder = Literal["min_cut", "given"]
@@ -99,7 +99,13 @@ class SPP(Strategy):
     """
 
     name = "spp"
-    paper = papers.SPP
+    paper = Paper(
+        title="Efficient Pipeline Planning for Expedited Distributed DNN Training",
+        authors="Ziyue Luo, Xiaodong Yi, Guoping Long, Shiqing Fan, Chuan Wu, Jun Yang, Wei Lin",
+        year=2022,
+        venue="INFOCOM 2022, arXiv 2204.10562",
+        section="abstract; the algorithms are from memory, their bound was checked numerically",
+    )
     matches_single_process = False
     requirements = Requirements(sequential_model=True, modules=True)
     attach_unsupported_reason = "each worker holds a part of the model; a loop calls all of it"

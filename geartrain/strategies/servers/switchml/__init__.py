@@ -38,7 +38,6 @@ from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Place
 from geartrain.distributed.exchange.grad_reduce import FunctionGradReducer
 from geartrain.perf.cluster.spec import Matrix
 from geartrain.perf.memory import GradientStorage
-from geartrain.strategies import papers
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE
@@ -71,6 +70,7 @@ from geartrain.training.authoring import (
     bucketed_hooks,
 )
 from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.core.strategy import Paper
 
 PAPER_PAYLOAD = 1024
 """Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""
@@ -118,7 +118,15 @@ class SwitchML(Strategy):
     """
 
     name = "switchml"
-    paper = papers.SWITCHML
+    paper = Paper(
+        title="Scaling Distributed Machine Learning with In-Network Aggregation",
+        authors="Amedeo Sapio, Marco Canini, Chen-Yu Ho, Jacob Nelson, Panos Kalnis, Changhoon Kim, Arvind Krishnamurthy, "
+        "Masoud Moshref, Dan R. K. Ports, Peter Richtarik",
+        year=2021,
+        venue="NSDI 2021, arXiv 1903.06701",
+        section="abstract, introduction and the authors' code; algorithms 1 to 4 and the evaluation are from memory, the "
+        "analytical models are derived",
+    )
     requirements = Requirements(background_tasks=True, aggregating_switch=True)
     attach_unsupported_reason = (
         "a switch, or a process in its place, adds the gradients; all ranks of a loop run the script"

@@ -28,9 +28,8 @@ from geartrain.strategies.servers.switchml.protocol.quantization import (
     FixedScaleQuantizer,
     IdentityQuantizer,
 )
-from geartrain.strategies.servers.switchml.protocol.stream import WorkerStream, burst_size
+from geartrain.strategies.servers.switchml.protocol.stream import RetransmissionTimer, WorkerStream, burst_size
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
-from geartrain.strategies.servers.switchml.protocol.timer import RetransmissionTimer
 from geartrain.training.core.context import Context
 
 STRAGGLER_TIMEOUT = 300.0

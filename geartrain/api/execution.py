@@ -1,0 +1,52 @@
+"""Executes grids of runs for `geartrain.compare` and `Run.train`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.runner import Comparison, run_grid
+from geartrain.analysis.compare.runs import num_runs
+from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
+from geartrain.api.grid import GridOptions, build_grid
+from geartrain.api.progress import ProgressOption, make_progress
+from geartrain.api.run_config import RunConfig
+from geartrain.common.flag_names import use_argument_names
+from geartrain.perf.trace.progress import ProgressReporter
+
+
+def train_single_run(
+    training_run: RunConfig, *, steps: int | None, seed: int, out: str | Path | None, progress: ProgressOption
+) -> Comparison:
+    """Execute one run, without the single-worker baseline that `compare` adds to compute efficiency."""
+    with use_argument_names():
+        options = GridOptions(steps=steps, seed=seed, out=None if out is None else Path(out))
+        return run_on_all_processes(replace(build_grid(lambda: [training_run], options), single=None), progress)
+
+
+def run_on_all_processes(grid: Grid, progress: ProgressOption) -> Comparison:
+    """Run a grid. With the real engine, all launched processes take part and receive the result."""
+
+    def execute() -> Comparison:
+        with make_progress(progress, num_runs(grid)) as bar:
+            return run_grid_and_clean_up(grid, bar)
+
+    if not isinstance(grid.engine, RealEngineFactory):
+        return execute()
+    from geartrain.engines.launch.multinode.command import run_across_launch
+
+    return run_across_launch(execute)
+
+
+def run_grid_and_clean_up(grid: Grid, progress: ProgressReporter) -> Comparison:
+    """Run a grid, then tear down any emulated networks built for it."""
+    engine_factory = grid.engine
+    try:
+        comparison = run_grid(grid, progress)
+    finally:
+        if isinstance(engine_factory, EmulatedEngineFactory):
+            engine_factory.close()
+    if isinstance(engine_factory, SimulatedEngineFactory | EmulatedEngineFactory):
+        comparison.notes = engine_factory.report()
+    return comparison
