@@ -240,9 +240,11 @@ def _summarize_plan(best: Candidate, names: PlanInputNames) -> str:
         partial_estimator = f"by the analytical model and a simulation of {best.simulated.spec.ranks} workers"
         estimator = "simulated" if best.fully_simulated else partial_estimator
     return (
-        f"Plan for {names.with_checkpointing(best.checkpointing)} on {names.cluster}: {best.strategy} with {best.ranks} "
+        f"Plan for {names.with_checkpointing(best.checkpointing)} on {names.cluster}: "
+        f"{best.strategy} with {best.ranks} "
         f"worker(s){services}, {best.analytical.spec.local_batch_text} each, "
-        f"{format_time(best.step_time)} a step ({estimator}), {format_number(best.batch / best.step_time)} samples per second"
+        f"{format_time(best.step_time)} a step ({estimator}), "
+        f"{format_number(best.batch / best.step_time)} samples per second"
     )
 
 
@@ -256,7 +258,8 @@ def _describe_rejected(plan: Plan) -> list[str]:
 
 def _describe_faster(plan: Plan) -> list[str]:
     return [
-        f"{candidate.strategy}: {format_time(candidate.step_time)} a step of {candidate.batch} samples with {candidate.ranks} worker(s), "
+        f"{candidate.strategy}: {format_time(candidate.step_time)} a step "
+        f"of {candidate.batch} samples with {candidate.ranks} worker(s), "
         f"so it wins if it needs less than {plan.best.score / candidate.score:.3g} times the steps"
         for candidate in plan.faster
     ]

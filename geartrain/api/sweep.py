@@ -127,7 +127,8 @@ class PreparedSweep:
         samples = per_worker if self.batch is None else f"a global batch of {self.batch}"
         return (
             f"{spec.workload.name} on {spec.cluster.name} ({spec.cluster.summary or spec.cluster.source}), "
-            f"{spec.ranks} workers with {samples} unless that is varied; {estimator}, compute model: {spec.compute_model}."
+            f"{spec.ranks} workers with {samples} unless that is varied; "
+            f"{estimator}, compute model: {spec.compute_model}."
         )
 
 

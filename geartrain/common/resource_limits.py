@@ -43,7 +43,8 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
     free = free_memory()
     if free is not None and required_bytes > free:
         raise ConfigurationError(
-            f"{label} need at least {_format_binary_size(required_bytes)} of memory, and this machine has {_format_binary_size(free)} free.\n  {advice}"
+            f"{label} need at least {_format_binary_size(required_bytes)} of memory, "
+            f"and this machine has {_format_binary_size(free)} free.\n  {advice}"
         )
 
 

@@ -131,7 +131,8 @@ class ElasticRun:
             and last[0].lost_work > 0
         ):
             raise RankFailed(
-                f"training with {self._main.strategy} began {MAX_RESTARTS_WITHOUT_PROGRESS} times again with step {last[0].step}: "
+                f"training with {self._main.strategy} began "
+                f"{MAX_RESTARTS_WITHOUT_PROGRESS} times again with step {last[0].step}: "
                 "machines fail before the next checkpoint is saved.\n"
                 "  save more often (--checkpoint-every), or use rarer events or a strategy that survives them"
             )

@@ -56,30 +56,46 @@ def load_entry(module_name: str, summary: str) -> StrategyEntry:
 _SUMMARIES = {
     "data_parallel.single": "one process, no communication",
     "data_parallel.synchronous": "data parallel (also: ddp): all-reduce of gradient buckets during backward",
-    "model_parallel.fsdp": "fully sharded data parallel: parameters, gradients and optimizer state split over the workers",
+    "model_parallel.fsdp": (
+        "fully sharded data parallel: parameters, gradients and optimizer state split over the workers"
+    ),
     "model_parallel.tensor_parallel": "linear layers sharded over the workers of a tensor-parallel group",
-    "model_parallel.pipeline": "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)",
+    "model_parallel.pipeline": (
+        "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)"
+    ),
     "servers.parameter_server": "workers push gradients to servers and pull parameters",
     "servers.pbox": "parameter servers in each rack: workers push to those of their rack, racks exchange only sums",
     "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
-    "data_parallel.abs_sgd": "fast workers compute more samples while the previous gradients are summed; one round late",
+    "data_parallel.abs_sgd": (
+        "fast workers compute more samples while the previous gradients are summed; one round late"
+    ),
     "data_parallel.adascale": "all-reduce, with a learning rate scaled by how much the larger batch really helps",
-    "data_parallel.dear": "all-reduce in two halves: reduce-scatter during backward, all-gather during the next forward",
+    "data_parallel.dear": (
+        "all-reduce in two halves: reduce-scatter during backward, all-gather during the next forward"
+    ),
     "local.local_sgd": "workers train alone and average their models every few steps (FedAvg, post-local SGD)",
     "local.cocod_sgd": "local SGD that averages models in the background of the next period",
     "data_parallel.pipe_sgd": "all-reduce of gradients in the background of the next step, applied one step late",
     "local.dasgd": "local SGD that averages in the background and applies the average some steps later",
-    "local.daso": "gradients are averaged inside each machine, models between machines every few steps in the background",
+    "local.daso": (
+        "gradients are averaged inside each machine, models between machines every few steps in the background"
+    ),
     "local.dreamddp": "local SGD that averages some layers in each step, overlapping with backward",
     "local.diloco": "many local steps, then an outer Nesterov step on the averaged change",
     "local.kaldi_ng_sgd": "local SGD with natural-gradient steps, averaging models every few minutes",
     "decentralized.dpsgd": "synchronous gossip: each step, workers average models with their neighbours in a graph",
-    "decentralized.gossipfl": "sparse gossip: each step, pairs of workers with a fast link average a part of their models",
+    "decentralized.gossipfl": (
+        "sparse gossip: each step, pairs of workers with a fast link average a part of their models"
+    ),
     "decentralized.adpsgd": "asynchronous gossip: pairs of workers average their models in the background",
-    "decentralized.streams": "data that arrive faster than they can be used; gradients averaged by all-reduce or gossip",
+    "decentralized.streams": (
+        "data that arrive faster than they can be used; gradients averaged by all-reduce or gossip"
+    ),
     "decentralized.pc_asgd": "gossip that does not wait: late models of neighbours are predicted or left out",
     "servers.async_sgd": "asynchronous parameter server: gradients are applied as they arrive",
-    "servers.dpsgd_hybrid": "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server",
+    "servers.dpsgd_hybrid": (
+        "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server"
+    ),
     "servers.apam": "asynchronous parameter server with AMSGrad",
     "data_parallel.mg_wfbp": "all-reduce during backward, with bucket sizes computed from the network's latency",
     "model_parallel.gear": "a model split into parts that are updated at different rates",

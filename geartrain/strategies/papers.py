@@ -26,7 +26,9 @@ LOCAL_SGD = Paper(
     authors="Sebastian U. Stich",
     year=2018,
     venue="arXiv 1805.09767",
-    section="from memory; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the default period is our choice",
+    section=(
+        "from memory; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the default period is our choice"
+    ),
 )
 
 COCOD_SGD = Paper(
@@ -164,7 +166,9 @@ COMM_SURVEY = Paper(
     authors="Shaohuai Shi, Zhenheng Tang, Xiaowen Chu, Chengjian Liu, Wei Wang, Bo Li",
     year=2021,
     venue="IEEE Network 35(3), arXiv 2005.13247",
-    section="abstract, the authors' code and their table of results; momentum correction (arXiv 1712.01887) from memory",
+    section=(
+        "abstract, the authors' code and their table of results; momentum correction (arXiv 1712.01887) from memory"
+    ),
 )
 
 MG_WFBP = Paper(

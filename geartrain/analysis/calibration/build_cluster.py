@@ -85,7 +85,10 @@ class CalibrationData:
         """Describe the measurement's date, engine, cluster, rank count, backend and versions."""
         first = self.host_infos[0]
         cluster_text = f", cluster {self.nominal_cluster.name}" if self.nominal_cluster else ""
-        return f"geartrain calibrate, {self.describe_conditions()}{cluster_text}: {self.num_ranks} rank(s), {first.backend}, {first.versions}"
+        return (
+            f"geartrain calibrate, {self.describe_conditions()}{cluster_text}: "
+            f"{self.num_ranks} rank(s), {first.backend}, {first.versions}"
+        )
 
     def notes(self) -> tuple[str, ...]:
         """Return caveats about the measurements."""
@@ -107,15 +110,21 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
     origins.update({f"collectives.{kind}": algorithms_origin for kind in algorithms})
     measured = _build_measurements(data)
     measured_fields = measured.model_dump(exclude_none=True)
-    timing_origin = f"measured: {data.describe_conditions()}, {data.host_infos[0].backend}; median of the repeats, of the slowest rank of each"
+    timing_origin = (
+        f"measured: {data.describe_conditions()}, {data.host_infos[0].backend}; "
+        "median of the repeats, of the slowest rank of each"
+    )
     texts = {
         "ranks": "given: by whoever started them",
         "tiny_all_reduce": f"{timing_origin}; an all-reduce of {TINY_ALL_REDUCE_BYTES} bytes",
-        "reduction_bandwidth": f"measured: {data.describe_conditions()}; the slowest rank's; one fp32 tensor added to another",
+        "reduction_bandwidth": (
+            f"measured: {data.describe_conditions()}; the slowest rank's; one fp32 tensor added to another"
+        ),
         "pairs": f"measured: {_describe_pairs(data)}",
         "collectives": f"{timing_origin}; `min_time` is the minimum",
         "curves": f"{timing_origin}; all-reduces of sizes that double, three pieces fitted to them",
-        "contention": f"measured: {data.describe_conditions()}; products and copies of all ranks at once, against one alone; "
+        "contention": f"measured: {data.describe_conditions()}; "
+        "products and copies of all ranks at once, against one alone; "
         f"all-reduces "
         "beside products",
     }
@@ -279,7 +288,10 @@ def _describe_pairs(data: CalibrationData) -> str:
     rate, latency = (
         statistics.median(s) for s in zip(*((w.bandwidth_spread, w.latency_spread) for w in links), strict=True)
     )
-    return f"{data.describe_conditions()}; {coverage}, one at a time; median over least {rate:.1%} in rates, {latency:.1%} in latencies"
+    return (
+        f"{data.describe_conditions()}; {coverage}, one at a time; "
+        f"median over least {rate:.1%} in rates, {latency:.1%} in latencies"
+    )
 
 
 def _topology_origins(data: CalibrationData, topology: Star | Matrix | object) -> Iterator[tuple[str, str]]:
@@ -369,7 +381,9 @@ def _notes(data: CalibrationData) -> Iterator[str]:
         yield "more ranks than cores: collectives also wait for a free core, which simulations do not include"
     load, host_cores = max((entry.load, entry.cores) for entry in data.host_infos)
     if not data.site.exact and load > _BUSY_LOAD * host_cores:
-        yield f"a host was busy before the measurement (load {load:.1f} on {host_cores} cores); repeat it when it is idle"
+        yield (
+            f"a host was busy before the measurement (load {load:.1f} on {host_cores} cores); repeat it when it is idle"
+        )
     if data.fit and data.tolerance:
         kind = "matrix" if isinstance(data.fit.topology, Matrix) else "star"
         kind += f" with {len(data.fit.link_overrides)} different link(s)" if data.fit.link_overrides else ""

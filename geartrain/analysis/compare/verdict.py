@@ -76,7 +76,10 @@ def _explain_speedup(winner: CellResult, loser: CellResult) -> str:
         return f"it waits {format_table_time(fast.wait)} a step instead of {format_table_time(slow.wait)}"
     exposed = slow.exposed_communication - fast.exposed_communication
     if loser.max_bytes_sent > _TIE_RATIO * winner.max_bytes_sent:
-        return f"its busiest rank sends {format_size(winner.max_bytes_sent)} a step instead of {format_size(loser.max_bytes_sent)}"
+        return (
+            f"its busiest rank sends {format_size(winner.max_bytes_sent)} "
+            f"a step instead of {format_size(loser.max_bytes_sent)}"
+        )
     if fast.hidden_communication - slow.hidden_communication > exposed / 2:
         return f"it hides {format_time(fast.hidden_communication)} of communication behind compute"
     if slow.messages > _TIE_RATIO * fast.messages:

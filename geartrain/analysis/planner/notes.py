@@ -123,7 +123,8 @@ def _worker_notes(best: Candidate, best_with_all: Candidate) -> Iterator[str]:
         yield (
             f"workers: {best.ranks} of {best_with_all.ranks}; with all of them {best_with_all.strategy} is best, at "
             f"{best_with_all.analytical.efficiency:.0%} efficiency "
-            f"and {format_number(best_with_all.analytical.throughput)} samples per second instead of {format_number(best.analytical.throughput)}"
+            f"and {format_number(best_with_all.analytical.throughput)} samples "
+            f"per second instead of {format_number(best.analytical.throughput)}"
         )
     if best.ranks == 1:
         return
@@ -147,7 +148,8 @@ def _server_notes(predict: Predictor, best: Candidate) -> Iterator[str]:
     warning = "; more than there are workers: the network is too slow for servers" if count > best.ranks else ""
     yield (
         f"servers: hiding the traffic of {best.ranks} workers ({format_size(size)} each way) behind "
-        f"{format_time(best.analytical.compute)} of compute takes {count} servers at {format_bandwidth(bandwidth)} (lemma 2){warning}"
+        f"{format_time(best.analytical.compute)} of compute takes {count} "
+        f"servers at {format_bandwidth(bandwidth)} (lemma 2){warning}"
     )
 
 

@@ -80,7 +80,10 @@ def _remedies(predict: Predictor, batch: int) -> Iterator[tuple[int, str]]:
         )
         yield from _remedy(predict(parse("fsdp"), request.ranks, batch, checkpointing), description)
     stateless = replace(request.workload_with(checkpointing), optimizer_state=0.0)
-    description = f"{checkpointing and f'activation_checkpoint={checkpointing}, '}one sample per worker and an optimizer without state (sgd)"
+    description = (
+        f"{checkpointing and f'activation_checkpoint={checkpointing}, '}one "
+        "sample per worker and an optimizer without state (sgd)"
+    )
     yield from _remedy(
         Predictor(replace(request, workload=stateless))(strategy, request.ranks, request.ranks), description
     )

@@ -21,7 +21,9 @@ from geartrain.training.core.strategy_parse import build_strategy
 
 _INCOMPARABLE_REASONS: Mapping[str, str] = {
     "aggregating_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",
-    "dynamic_batch_size": "the number of samples in its steps depends on timing, so they cannot be compared with the others",
+    "dynamic_batch_size": (
+        "the number of samples in its steps depends on timing, so they cannot be compared with the others"
+    ),
 }
 """Maps a strategy requirement to the reason why it makes step times incomparable."""
 

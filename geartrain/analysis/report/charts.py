@@ -217,7 +217,10 @@ def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHAS
         labels.append({"row": row, "label": label, "total": bar.note or format_table_time(total)})
         for phase, seconds, end in zip(colors, bar.segments, accumulate(bar.segments), strict=True):
             if seconds > 0:
-                tooltip = f"{full_name}\n{phase}: {format_table_time(seconds)} ({seconds / total:.1%} of {format_table_time(total)})"
+                tooltip = (
+                    f"{full_name}\n"
+                    f"{phase}: {format_table_time(seconds)} ({seconds / total:.1%} of {format_table_time(total)})"
+                )
                 segments.append({"row": row, "phase": phase, "x": end - seconds, "x2": end, "tooltip": tooltip})
         if bar.estimate is not None:
             tooltip = f"{full_name}\nanalytical model: {format_table_time(bar.estimate)}"
@@ -336,7 +339,10 @@ def parity_chart(points: Sequence[ParityPoint], tolerance: float) -> alt.LayerCh
             "y": point.predicted,
             "group": point.group,
             "opacity": int(not point.hollow),
-            "tooltip": f"{point.label}\nmeasured: {format_table_time(point.measured)}\npredicted: {format_table_time(point.predicted)}",
+            "tooltip": (
+                f"{point.label}\nmeasured: {format_table_time(point.measured)}\n"
+                f"predicted: {format_table_time(point.predicted)}"
+            ),
         }
         for point in sorted(points, key=lambda point: not point.hollow)  # filled markers are drawn on top
     ]

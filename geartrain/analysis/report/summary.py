@@ -117,7 +117,8 @@ def _describe_time_to_target(group: RunGroup, cluster_label: str) -> list[str]:
         return []
     best = min(group.runs_at_target, key=lambda run: run.time_to_target or 0.0)
     return [
-        f"{best.strategy} reaches the target first on {cluster_label}: after {format_table_time(best.time_to_target or 0.0)}, "
+        f"{best.strategy} reaches the target first on {cluster_label}: "
+        f"after {format_table_time(best.time_to_target or 0.0)}, "
         f"with {format_workers(best.workers)}. {len(group.runs_at_target)} of {len(group.runs)} runs reach it."
     ]
 

@@ -218,7 +218,8 @@ def _paired_figure(check: PredictionCheck, max_intervals: int) -> tuple[str, Fig
     assert check.pair is not None, "the caller selects the checks that have both runs"
     title = "Predicted and measured, on one time axis"
     heading = (
-        f"{check.name}: {format_table_time(check.predicted[STEP_TIME])} predicted, {format_table_time(check.measured[STEP_TIME])} "
+        f"{check.name}: {format_table_time(check.predicted[STEP_TIME])} predicted, "
+        f"{format_table_time(check.measured[STEP_TIME])} "
         f"measured ({check.pair.measured.engine}), {check.error():+.1%}"
     )
     timeline = paired_timeline(check.pair, max_intervals)

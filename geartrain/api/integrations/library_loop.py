@@ -174,7 +174,8 @@ class LibraryLoop:
             return
         if len(state_folders) != _parse_rank_and_size(state_folders[0])[1]:
             raise StrategyError(
-                f"{str(folder)!r} has the state of {len(state_folders)} of {_parse_rank_and_size(state_folders[0])[1]} workers; copy those of all "
+                f"{str(folder)!r} has the state of {len(state_folders)} of "
+                f"{_parse_rank_and_size(state_folders[0])[1]} workers; copy those of all "
                 "machines into it, or move it away to restart the strategy from the weights of the checkpoint"
             )
         states = _LazyStrategyStates(state_folders)

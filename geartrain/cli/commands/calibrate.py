@@ -323,7 +323,8 @@ def _summarize_fit(calibration: Calibration) -> str:
         )
     )
     return (
-        f"simulations with the new cluster file: median error {median_error:.0%} ({median_error_of_min:.0%} compared with the fastest "
+        "simulations with the new cluster file: "
+        f"median error {median_error:.0%} ({median_error_of_min:.0%} compared with the fastest "
         f"repeat); largest: {_format_relative_error(worst.error)}, {worst.measured.kind} of "
         f"{format_size(worst.measured.size, binary=True)}"
     )

@@ -67,7 +67,8 @@ def make_profile(options: ProfileOptions, as_json: bool) -> int:
 def _validate_options(options: ProfileOptions) -> None:
     if options.conflicting_flags:
         raise ConfigurationError(
-            f"--profile measures the kernels of one device, not the network; leave out {', '.join(options.conflicting_flags)}"
+            "--profile measures the kernels of one device, not the network; "
+            f"leave out {', '.join(options.conflicting_flags)}"
         )
     if options.out.suffix != ".json":
         raise ConfigurationError(f"--profile {options.out}: a profile's name ends in .json")

@@ -136,7 +136,8 @@ def as_user_error(error: BaseException) -> TaskError | None:
     if isinstance(error, GeartrainError) or not user_locations:
         return None
     return TaskError(
-        f"{format_source_location(user_locations[-1])}\n  raised {type(error).__name__}: {error}\n  correct it, and try again"
+        f"{format_source_location(user_locations[-1])}\n"
+        f"  raised {type(error).__name__}: {error}\n  correct it, and try again"
     )
 
 

@@ -182,7 +182,7 @@ def graph_spectral_gap(*, graph: Graph, ranks: int) -> float:
     """Return the spectral gap of a graph's mixing matrix, or of its expectation for a random ring.
 
     Example:
-        >>> round(graph_spectral_gap(graph="ring", ranks=16), 4), round(graph_spectral_gap(graph="exponential", ranks=16), 4)
+        >>> tuple(round(graph_spectral_gap(graph=graph, ranks=16), 4) for graph in ("ring", "exponential"))
         (0.0507, 0.4)
     """
     if graph == "random_ring":
@@ -223,7 +223,8 @@ def describe_mixing(graph: Graph, size: int) -> str:
     qualifier = "on average" if graph == "random_ring" else "at most"
     rounds = "1 step" if contraction < 1e-12 else f"{math.log(0.01) / math.log(contraction):.1f} steps"
     return (
-        f"spectral gap {graph_spectral_gap(graph=graph, ranks=size):.4g} for {size} learner(s) on {graph}: a step leaves {qualifier} "
+        f"spectral gap {graph_spectral_gap(graph=graph, ranks=size):.4g} "
+        f"for {size} learner(s) on {graph}: a step leaves {qualifier} "
         f"{contraction:.4g} of the squared consensus distance, {rounds} a hundredth"
     )
 

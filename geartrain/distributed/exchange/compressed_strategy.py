@@ -116,7 +116,8 @@ class CompressionConfig:
             exchanges = [name for name, other in EXCHANGES.items() if codec.aggregation in other.accepts]
             codecs = [name for name, other in CODECS.items() if other.aggregation in exchange.accepts]
             raise IncompatibleParts(
-                f"{exchange.name} {_EXCHANGE_DESCRIPTIONS[exchange.name]}, but {codec.name} sends {_PAYLOAD_DESCRIPTIONS[codec.aggregation]}.\n"
+                f"{exchange.name} {_EXCHANGE_DESCRIPTIONS[exchange.name]}, "
+                f"but {codec.name} sends {_PAYLOAD_DESCRIPTIONS[codec.aggregation]}.\n"
                 f"  given:  {strategy}\n"
                 f"  fits:   exchange={' or '.join(exchanges)};   or codec={', '.join(codecs)}"
             )
@@ -140,7 +141,8 @@ class CompressionConfig:
         max_workers = self.codec.max_workers
         if max_workers is not None and num_workers > max_workers:
             raise StrategyError(
-                f"{self.codec.name} sums its payloads in a byte, which holds {max_workers} workers, not {num_workers}.\n"
+                f"{self.codec.name} sums its payloads in a byte, "
+                f"which holds {max_workers} workers, not {num_workers}.\n"
                 f"  use at most {max_workers} workers, or codec=terngrad with exchange=gather_sum"
             )
 

@@ -103,7 +103,8 @@ class ScheduleTable:
                     cursors[stage] += 1
                     progressed = True
         if stuck := [
-            f"stage {stage} at {row[cursor]}, which needs {_format_ops(unmet_dependencies(row[cursor], self.num_chunks, done))}"
+            f"stage {stage} at {row[cursor]}, "
+            f"which needs {_format_ops(unmet_dependencies(row[cursor], self.num_chunks, done))}"
             for stage, (row, cursor) in enumerate(zip(self.rows, cursors, strict=True))
             if cursor < len(row)
         ]:

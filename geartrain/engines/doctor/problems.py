@@ -88,7 +88,8 @@ def _port_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tuple[i
         names = "no other machine" if index in isolated else ", ".join(machines[source].name for source in sources)
         first, last = machine.ports
         yield (
-            f"{machine.name}: blocked port: {names} {'can' if index in isolated else 'cannot'} connect to {machine.address} "
+            f"{machine.name}: blocked port: "
+            f"{names} {'can' if index in isolated else 'cannot'} connect to {machine.address} "
             f"({unreachable[sources[0], index]}).\n"
             f"  gloo and NCCL listen on free ports, here {first} to {last}: let the firewall open them between machines"
         )
@@ -106,7 +107,8 @@ def _bandwidth_problems(machines: Sequence[MachineInfo], bandwidths: Mapping[tup
             if len(pairs) > 1 and all(pair in slow for pair in pairs):
                 fastest = max(slow.pop(pair) for pair in pairs)
                 yield (
-                    f"{machine.name}: slow link: {direction} arrives at {format_bandwidth(fastest)} at most, {others}.\n"
+                    f"{machine.name}: slow link: "
+                    f"{direction} arrives at {format_bandwidth(fastest)} at most, {others}.\n"
                     "  see which speed its NIC and its port of the switch have agreed on"
                 )
     for (source, target), bandwidth in slow.items():
@@ -129,7 +131,8 @@ def _clock_problems(machines: Sequence[MachineInfo]) -> Iterator[str]:
         if abs(machine.ahead) > _MAX_CLOCK_SKEW:
             direction = "ahead of" if machine.ahead > 0 else "behind"
             yield (
-                f"{machine.name}: its clock is {format_time(abs(machine.ahead))} {direction} that of {machines[0].name}.\n"
+                f"{machine.name}: its clock is {format_time(abs(machine.ahead))} "
+                f"{direction} that of {machines[0].name}.\n"
                 "  let NTP set both, or times in logs and of files do not fit together"
             )
 

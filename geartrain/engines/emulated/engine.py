@@ -150,7 +150,8 @@ def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -
         field_name = "overrides.nodes" if cluster.overrides.nodes else "events"
         raise ConfigurationError(
             f"cluster {cluster.name!r} says how fast its devices compute ({field_name}), but computing is left to this "
-            f"host, which cannot be slowed down so; give a compute model (--compute roofline), or leave the {field_name} out"
+            "host, which cannot be slowed down so; "
+            f"give a compute model (--compute roofline), or leave the {field_name} out"
         )
 
 

@@ -153,7 +153,8 @@ class EmulatedNetwork:
             for path in (*edge.up, *edge.down):
                 if edge.latency > 0 and math.isfinite(path.bandwidth) and path.bandwidth > MAX_RELAY_BANDWIDTH:
                     raise ConfigurationError(
-                        f"link {path.link} has a delay and carries {format_bandwidth(path.bandwidth)}; without netem in the kernel "
+                        f"link {path.link} has a delay and carries {format_bandwidth(path.bandwidth)}; "
+                        "without netem in the kernel "
                         f"a relay makes delays, and it carries {format_bandwidth(MAX_RELAY_BANDWIDTH)} at most.\n"
                         "  load sch_netem, take a slower cluster, or one without delays"
                     )
@@ -304,7 +305,8 @@ def _check_measured_delay(source: str, target: str, requested: float, measured: 
     ):
         raise ConfigurationError(
             f"from {source} to {target} a message shall take {format_time(requested)}, but the quickest of "
-            f"{measured.num_samples} took {format_time(measured.minimum)}; the delay cannot be emulated accurately on this host now.\n"
+            f"{measured.num_samples} took {format_time(measured.minimum)}; "
+            "the delay cannot be emulated accurately on this host now.\n"
             "  try again when the host is less busy, or take a cluster without delays"
         )
 

@@ -281,8 +281,10 @@ class _LinkBuilder:
 def _shaped_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> ShapedPath:
     if not MIN_BANDWIDTH <= link.capacity <= MAX_BANDWIDTH:
         raise ConfigurationError(
-            f"link {link.name} carries {format_bandwidth(link.capacity)} of payload; the emulated engine builds links of "
-            f"{format_bandwidth(MIN_BANDWIDTH)} to {format_bandwidth(MAX_BANDWIDTH)}, which one machine carries and keeps apart.\n"
+            f"link {link.name} carries {format_bandwidth(link.capacity)} of payload; "
+            "the emulated engine builds links of "
+            f"{format_bandwidth(MIN_BANDWIDTH)} to {format_bandwidth(MAX_BANDWIDTH)}, "
+            "which one machine carries and keeps apart.\n"
             "  take a slower cluster, or scale bandwidths and compute together; the simulated engine has no such limit"
         )
     return ShapedPath(link.name, link.capacity * (mtu + ETHERNET_HEADER) / (mtu - TCP_HEADER), link.latency, nodes)

@@ -71,7 +71,8 @@ def limit_bandwidth(route: IPRoute, device: int, paths: Sequence[ShapedPath], mt
     for index, path in enumerate(paths, 1):
         bandwidth = round(path.bandwidth)
         size = burst_bytes(bandwidth, mtu)
-        route.tc("add-class", "htb", device, handle=_ROOT_HANDLE + index, parent=_ROOT_HANDLE, rate=bandwidth, ceil=bandwidth,
+        route.tc("add-class", "htb", device, handle=_ROOT_HANDLE + index, parent=_ROOT_HANDLE,
+                 rate=bandwidth, ceil=bandwidth,
                  burst=size, cburst=size, quantum=mtu)  # fmt: skip
         if not (use_netem and path.latency > 0):
             route.tc(
@@ -108,7 +109,8 @@ def apply_link_state(
         limit = 1 if state.down else QUEUE_BYTES
         route.tc("change", "tbf", device, handle=_ROOT_HANDLE, rate=bandwidth, burst=size, limit=limit)
     else:
-        route.tc("change-class", "htb", device, handle=_ROOT_HANDLE + index + 1, parent=_ROOT_HANDLE, rate=bandwidth, ceil=bandwidth,
+        route.tc("change-class", "htb", device, handle=_ROOT_HANDLE + index + 1, parent=_ROOT_HANDLE,
+                 rate=bandwidth, ceil=bandwidth,
                  burst=size, cburst=size, quantum=mtu)  # fmt: skip
     if use_netem and path.latency > 0:
         netem_args = {"delay": round(path.latency * 1e6), "limit": 1_000_000, "loss": 100 if state.down else 0}

@@ -118,7 +118,8 @@ class LaunchTopology:
         local_peers = [info for info, node in zip(self.host_infos, self.machines, strict=True) if node == machine]
         visible = len({device for info in local_peers for device in info.devices})
         return (
-            f"the {len(local_peers)} of {local_peers[0].name} see {visible} CUDA device(s) together, so all compute on the CPU; start "
+            f"the {len(local_peers)} of {local_peers[0].name} see {visible} "
+            "CUDA device(s) together, so all compute on the CPU; start "
             "as many processes on each machine as it has devices"
         )
 

@@ -54,7 +54,8 @@ class FailureExplainer:
         if error is None:
             return ScriptError(
                 f"rank {thread.rank} waits for something that the virtual clock "
-                f"cannot see: a thread, a lock, a process, a socket or input\n{_format_thread_stack(thread, now=True)}\n"
+                "cannot see: a thread, a lock, a process, a socket or input\n"
+                f"{_format_thread_stack(thread, now=True)}\n"
                 "  change:  remove it under `geartrain simulate`, or start background work with ctx.spawn"
             )
         if isinstance(error, KeyboardInterrupt):
@@ -87,7 +88,8 @@ class FailureExplainer:
                 f"{format_ranks(awaited)} ended while others wait for {'it' if len(awaited) == 1 else 'them'} "
                 f"(t = {format_time(self.fabric.scheduler.now)})\n"
                 f"{self._format_thread_states()}\n"
-                f"  likely:  the program of {format_ranks(awaited)} returned or exited before the others were done with "
+                f"  likely:  the program of {format_ranks(awaited)} "
+                "returned or exited before the others were done with "
                 f"{'it' if len(awaited) == 1 else 'them'}; all ranks must make the same calls"
                 f"{format_findings(self.fabric.findings())}",
                 rank=awaited[0],
@@ -153,7 +155,8 @@ class FailureExplainer:
         pending_group = next((group for t in waiting if (group := _awaited_group(t)) is not None), None)
         if pending_group is not None:
             return (
-                f"{format_ranks(pending_group.missing_ranks())} did not call new_group for {format_ranks(pending_group.ranks)}, or made other "
+                f"{format_ranks(pending_group.missing_ranks())} did not call "
+                f"new_group for {format_ranks(pending_group.ranks)}, or made other "
                 "groups before: all ranks must call it for all groups, in the same order"
             )
         collectives = [
@@ -165,7 +168,8 @@ class FailureExplainer:
             first = min(collectives, key=lambda m: m.sequence)
             absent, entered = first.missing_ranks(), first.entered_ranks()
             return (
-                f"{format_ranks(absent)} skipped {first.signature[0]} #{first.sequence} of group {first.group_state.name}, "
+                f"{format_ranks(absent)} skipped {first.signature[0]} "
+                f"#{first.sequence} of group {first.group_state.name}, "
                 f"or {_pluralize(absent, 'makes', 'make')} calls in another order; {format_ranks(entered)} "
                 f"{_pluralize(entered, 'waits', 'wait')} in it"
             )
@@ -214,7 +218,8 @@ class FailureExplainer:
             verb = "skipped" if expected_call in predicted else "did not make"
             return f"{others} {verb} {actual.kind} #{actual.key[2]}, which earlier rounds have here"
         return (
-            f"{this_rank} left out {expected.kind} #{expected.key[2]}, or {others} left out {actual.kind} #{actual.key[2]}, "
+            f"{this_rank} left out {expected.kind} #{expected.key[2]}, "
+            f"or {others} left out {actual.kind} #{actual.key[2]}, "
             "for instance in a condition that only some ranks meet"
         )
 

@@ -51,7 +51,8 @@ class SimulatedHangDetector:
             role = self._fabric.placement.role(running.rank)
             scheduler.stop(
                 RankFailed(
-                    f"rank {running.rank} ({role}) has {symptom} for {idle:.0f} s of real time, and the others wait for it"
+                    f"rank {running.rank} ({role}) has {symptom} for {idle:.0f} s of real time, "
+                    "and the others wait for it"
                     f"\n      {location}",
                     rank=running.rank,
                     step=running.state.rank.step,

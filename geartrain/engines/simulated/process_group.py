@@ -167,7 +167,8 @@ class SimulatedGroup(PythonProcessGroup):
         group_state = self.group_state
         if peer is not None and not 0 <= peer < len(group_state.ranks):
             raise RunError(
-                f"a message {'to' if is_send else 'from'} rank {peer} of a group that has {len(group_state.ranks)} rank(s)\n"
+                f"a message {'to' if is_send else 'from'} rank {peer} of "
+                f"a group that has {len(group_state.ranks)} rank(s)\n"
                 "  a strategy with servers needs them: engine.run(..., services=strategy.roles(workers).services)"
             )
         fabric = group_state.fabric

@@ -176,7 +176,10 @@ class PendingMessage:
         action = "send to" if self.is_send else "recv from"
         peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
         state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
-        return f"{action} {peer_name}, tag {self.tag}, group {self.group_state.name} ({format_size(self.op.size)}), {state}"
+        return (
+            f"{action} {peer_name}, tag {self.tag}, "
+            f"group {self.group_state.name} ({format_size(self.op.size)}), {state}"
+        )
 
 
 class SimulatedGroupState:
@@ -361,7 +364,8 @@ class SimulatedGroupState:
             raise CollectiveMismatch(
                 f"a message does not fit the buffer it is received into (group {self.name}, tag {send.tag})\n"
                 f"  rank {self.ranks[send.group_rank]} sends {send.tensor.numel()} x {_dtype_name(send.tensor.dtype)}\n"
-                f"  rank {self.ranks[recv.group_rank]} receives into {recv.tensor.numel()} x {_dtype_name(recv.tensor.dtype)}\n"
+                f"  rank {self.ranks[recv.group_rank]} receives into "
+                f"{recv.tensor.numel()} x {_dtype_name(recv.tensor.dtype)}\n"
                 "  expected: the same type at both ends, and a buffer that the whole message fits into",
                 rank=self.ranks[recv.group_rank],
             )

@@ -73,4 +73,7 @@ def _reason(error: Exception, text: str) -> str:
             f"{subject}has a result whose size depends on the values of a tensor, and a traced step has shapes only; "
             "use a mask of fixed size (torch.where, multiplication), or give the size as an option"
         )
-    return f"{subject}fails on a step of shapes alone: {type(error).__name__}: {message.splitlines()[0] if message else ''}"
+    return (
+        f"{subject}fails on a step of shapes alone: {type(error).__name__}: "
+        f"{message.splitlines()[0] if message else ''}"
+    )

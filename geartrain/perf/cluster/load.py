@@ -196,7 +196,10 @@ def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]
             yield f"{location}.kind: missing; give one of {', '.join(_TOPOLOGY_KINDS)}"
         case "union_tag_invalid":
             tag = str(context["tag"])
-            yield f"{location}.kind: {tag!r} is not a topology{_hint(tag, _TOPOLOGY_KINDS)}; give one of {', '.join(_TOPOLOGY_KINDS)}"
+            yield (
+                f"{location}.kind: {tag!r} is not a topology{_hint(tag, _TOPOLOGY_KINDS)}; "
+                f"give one of {', '.join(_TOPOLOGY_KINDS)}"
+            )
         case "literal_error":
             yield f"{location}: {details['input']!r} is not known here; give one of {context['expected']}"
         case "string_pattern_mismatch":

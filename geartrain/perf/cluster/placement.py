@@ -213,7 +213,8 @@ class Placement:
         if available is not None and self.num_nodes > available:
             raise PlacementError(
                 f"{self.num_nodes - used} service(s) need nodes of their own, but cluster {self.cluster.name!r} has "
-                f"{available} node(s) and {self.num_workers} worker(s) use {used} of them: {self.num_nodes} are needed.\n"
+                f"{available} node(s) and {self.num_workers} worker(s) use {used} of them: "
+                f"{self.num_nodes} are needed.\n"
                 "  use fewer workers, place the services beside workers (colocated), or take a larger cluster"
             )
 

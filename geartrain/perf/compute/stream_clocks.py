@@ -89,7 +89,8 @@ def simulate_lockstep(ranks: Sequence[Sequence[KernelLaunch | CollectiveLaunch]]
         ConfigurationError: If the ranks do not run the same collectives in the same order.
 
     Example:
-        >>> simulate_lockstep([[KernelLaunch(0, 1.0), CollectiveLaunch(0.5)], [KernelLaunch(0, 3.0), CollectiveLaunch(0.5)]]).waited
+        >>> ranks = [[KernelLaunch(0, seconds), CollectiveLaunch(0.5)] for seconds in (1.0, 3.0)]
+        >>> simulate_lockstep(ranks).waited
         (2.0, 0.0)
     """
     collectives = [[item for item in rank if isinstance(item, CollectiveLaunch)] for rank in ranks]

@@ -87,7 +87,8 @@ class Compressed(CompressedStrategy):
             value = getattr(self, key)
             if value is not None and self.codec not in supported_codecs:
                 raise IncompatibleParts(
-                    f"{key}={value} means nothing to codec={self.codec}.\n  fits:   codec={' or '.join(supported_codecs)}"
+                    f"{key}={value} means nothing to codec={self.codec}.\n"
+                    f"  fits:   codec={' or '.join(supported_codecs)}"
                 )
         if self.error_feedback and self.momentum_correction:
             raise IncompatibleParts(

@@ -146,7 +146,8 @@ class ABSSGD(Strategy):
             sent=tuple(gradients + votes for gradients, votes in zip(gradient_traffic, vote_traffic, strict=True)),
             memory=cost_terms.worker_memory(workload, self.microbatch_size, sent=workload.gradient_bytes),
             notes=(
-                f"a round, in which workers use {self._format_samples(counts)} samples; one more count for each missed target",
+                f"a round, in which workers use {self._format_samples(counts)} samples; "
+                "one more count for each missed target",
             ),
         )
 

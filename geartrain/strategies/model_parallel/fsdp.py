@@ -121,7 +121,8 @@ class FSDP(Strategy):
         if num_workers % (max(self.dp_shard, 1) * self.tp):
             tp_text = f" and tp={self.tp}" if self.tp > 1 else ""
             raise StrategyError(
-                f"fsdp: {num_workers} workers make no whole copies of the model with dp_shard={self.dp_shard}{tp_text}; "
+                f"fsdp: {num_workers} workers make no whole copies of "
+                f"the model with dp_shard={self.dp_shard}{tp_text}; "
                 "give a divisor of their number, or dp_shard=0 for all"
             )
         return Roles()

@@ -147,7 +147,8 @@ class Pipeline(Strategy):
         stages = self.pp or max(valid_stage_counts, default=0)
         if stages not in valid_stage_counts:
             raise StrategyError(
-                f"pipeline: {workload.name} has {num_blocks} part(s) between which one tensor is handed on, too few for "
+                f"pipeline: {workload.name} has {num_blocks} part(s) "
+                "between which one tensor is handed on, too few for "
                 f"{stages or workers} stage(s) of {self.virtual_stages} piece(s); give fewer stages"
             )
         blocks_per_stage = self.blocks_per_stage or "+".join(
@@ -158,7 +159,8 @@ class Pipeline(Strategy):
             or len(blocks_per_stage.split("+")) != stages * self.virtual_stages
         ):
             raise StrategyError(
-                f"pipeline: blocks_per_stage={blocks_per_stage} does not make {stages * self.virtual_stages} piece(s) of {num_blocks} "
+                f"pipeline: blocks_per_stage={blocks_per_stage} does not make "
+                f"{stages * self.virtual_stages} piece(s) of {num_blocks} "
                 f"part(s)"
             )
         resolved = replace(self, pp=stages, blocks_per_stage=blocks_per_stage)

@@ -36,7 +36,8 @@ def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context) -> No
     foreign_params = [p for group in optimizer.param_groups for p in group["params"] if id(p) not in model_param_ids]
     if foreign_params:
         raise StrategyError(
-            f"the optimizer trains {len(foreign_params)} parameter(s) that are not the model's, so workers would train them "
+            f"the optimizer trains {len(foreign_params)} parameter(s) "
+            "that are not the model's, so workers would train them "
             "apart.\n  attach one module that holds all parts, or give each part an optimizer and attach it by itself"
         )
     if any(obj in ATTACHED_LOOPS for obj in [optimizer, *parameters]):
@@ -70,7 +71,8 @@ def _not_attachable_message(strategy: Strategy, num_workers: int) -> str:
         f"--task FILE.py:CLASS --strategies {strategy}`{services_hint}\n"
     )
     return (
-        f"{strategy.name} cannot be attached to a loop: {reason}.\n{alternative_hint}{task_hint if strategy.is_runnable else ''}"
+        f"{strategy.name} cannot be attached to a loop: {reason}.\n"
+        f"{alternative_hint}{task_hint if strategy.is_runnable else ''}"
         f"  attachable: {', '.join(_attachable_strategy_names(Strategy))}"
     )
 

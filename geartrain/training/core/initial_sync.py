@@ -50,8 +50,10 @@ def check_same_configuration(strategy: str, loop: TrainingLoop, ctx: Context) ->
     if mismatched_workers:
         differs = torch.stack(gathered).ne(gathered[0]).any(0).tolist()
         raise StrategyError(
-            f"worker(s) {', '.join(map(str, mismatched_workers))} attach something different from worker 0; what differs: "
-            f"{'; '.join(aspect for aspect, is_different in zip(descriptions, differs, strict=True) if is_different)}.\n"
+            f"worker(s) {', '.join(map(str, mismatched_workers))} "
+            "attach something different from worker 0; what differs: "
+            f"{'; '.join(aspect for aspect, is_different in zip(descriptions, differs, strict=True) if is_different)}"
+            ".\n"
             f"  here, on worker {ctx.rank}: {strategy}, num_microbatches={loop.num_microbatches}, "
             f"{type(loop.optimizer).__name__}, "
             f"{sum(tensor.numel() for tensor in _model_tensors(loop.model)):,} elements"
@@ -116,7 +118,8 @@ def check_same_weights(model: nn.Module, ctx: Context) -> None:
     ]
     if mismatched_workers:
         raise StrategyError(
-            f"worker(s) {', '.join(map(str, mismatched_workers))} start from different weights than worker 0, so averaging "
+            f"worker(s) {', '.join(map(str, mismatched_workers))} start "
+            "from different weights than worker 0, so averaging "
             "them makes no sense.\n"
             "  make the task's model(seed) depend on the seed only: draw its weights inside "
             "torch.random.fork_rng() after torch.manual_seed(seed)"

@@ -266,6 +266,7 @@ def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
         return
     replicas_note = "" if num_shards == num_workers else f", who hold {num_shards} copies of the model"
     raise TaskError(
-        f"a global batch of {batch} cannot be split among {num_workers} workers{replicas_note}: each needs at least one "
+        f"a global batch of {batch} cannot be split among {num_workers} workers{replicas_note}: "
+        "each needs at least one "
         f"sample.\n  give a batch of {num_shards} or more, or fewer workers"
     )

@@ -67,7 +67,8 @@ class Batches(Protocol):
         """Split future global batches into shards of the given sizes instead of evenly."""
         raise TaskError(
             "the batches of this task can only be dealt in equal shares.\n"
-            "  leave out --batch-split (and `batch_split` of the cluster file), or give them a method set_local_batch_sizes(sizes)"
+            "  leave out --batch-split (and `batch_split` of the cluster file), "
+            "or give them a method set_local_batch_sizes(sizes)"
         )
 
     def state_dict(self) -> dict[str, Any]: ...

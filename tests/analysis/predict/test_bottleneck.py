@@ -29,7 +29,8 @@ def test_slow_network_is_bandwidth_bound():
     assert gains(told)["twice the batch"] == pytest.approx(50 * COMM_TIME / step)
     assert [one.gain for one in told.helps] == sorted((one.gain for one in told.helps), reverse=True)
     assert told.sentence.startswith(
-        f"network bandwidth: {100 * COMM_TIME / step:.0%} of the step is exposed communication; faster than one node above"
+        f"network bandwidth: {100 * COMM_TIME / step:.0%} of the "
+        "step is exposed communication; faster than one node above"
     )
 
 

@@ -122,7 +122,8 @@ class FakeCudaDriver:
     def _select_device(self, index: int) -> None:
         if not 0 <= index < self.device_count():
             raise torch.AcceleratorError(
-                f"CUDA error: invalid device ordinal\nThe script selects device {index}; there are {self.device_count()}, "
+                "CUDA error: invalid device ordinal\n"
+                f"The script selects device {index}; there are {self.device_count()}, "
                 "numbered from 0 on each machine: use LOCAL_RANK, not RANK"
             )
         self.index = index

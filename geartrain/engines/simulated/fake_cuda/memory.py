@@ -61,7 +61,8 @@ class FakeCudaMemory:
     def _oom_error(self, request: _StorageRef, stats: _DeviceMemoryStats) -> torch.OutOfMemoryError:
         requested, total, in_use = (f"{size / 2**30:.2f} GiB" for size in (request.nbytes, self._total, stats.current))
         return torch.OutOfMemoryError(
-            f"CUDA out of memory. Tried to allocate {requested}. GPU {request.index} has a total capacity of {total}, of "
+            f"CUDA out of memory. Tried to allocate {requested}. GPU "
+            f"{request.index} has a total capacity of {total}, of "
             f"which {in_use} is allocated by PyTorch."
         )
 

@@ -55,6 +55,7 @@ def _check_equal_sizes(input_tensor: Tensor, outputs: Sequence[Tensor]) -> None:
     for position, output in enumerate(outputs):
         if output.numel() != input_tensor.numel():
             raise RuntimeError(
-                f"all_gather: gloo takes tensors of one size only, and output {position} has {output.numel()} elements, "
+                "all_gather: gloo takes tensors of one size only, "
+                f"and output {position} has {output.numel()} elements, "
                 f"the input {input_tensor.numel()}; NCCL takes uneven ones: ask for it, or pad them to one size"
             )

@@ -224,7 +224,8 @@ class RemoteGroup(PythonProcessGroup):
         if limit and (absent := get_client().request("missing_ranks", work.number, limit.total_seconds())):
             rank_list = ", ".join(map(str, absent if wait_all_ranks else absent[:1]))
             raise RuntimeError(
-                f"[Rank {self._ranks[self.group_rank]}]: {'Ranks' if ',' in rank_list else 'Rank'} {rank_list} failed to pass "
+                f"[Rank {self._ranks[self.group_rank]}]: "
+                f"{'Ranks' if ',' in rank_list else 'Rank'} {rank_list} failed to pass "
                 f"monitoredBarrier in {int(limit.total_seconds() * 1000)} ms"
             )
         work.wait()

@@ -165,7 +165,8 @@ def parameters_by_layer(model: nn.Module) -> list[list[nn.Parameter]]:
     A tied parameter belongs to the first module that has it.
 
     Example:
-        >>> [len(layer) for layer in parameters_by_layer(nn.Sequential(nn.Linear(2, 2), nn.ReLU(), nn.Linear(2, 2, bias=False)))]
+        >>> model = nn.Sequential(nn.Linear(2, 2), nn.ReLU(), nn.Linear(2, 2, bias=False))
+        >>> [len(layer) for layer in parameters_by_layer(model)]
         [1, 2]
     """
     seen: set[nn.Parameter] = set()

@@ -222,7 +222,8 @@ def _candidate_splits(options: GearOptions, blocks: Sequence[Block]) -> Iterator
         boundaries = tuple(first.get(name, 0) for name in names)
         if list(boundaries) != sorted({*boundaries} - {0}):
             raise StrategyError(
-                f"gear: split_points={options.split_points!r} must name, in order, parts at which the model can be cut: "
+                f"gear: split_points={options.split_points!r} must name, "
+                "in order, parts at which the model can be cut: "
                 f"{', '.join(list(first)[1:])}"
             )
         yield _ranges((0, *boundaries, count))

@@ -257,7 +257,8 @@ class SPP(Strategy):
         plan = parse_plan(self.plan)
         if plan.num_blocks != num_blocks or max(max(stage.ranks) for stage in plan.stages) >= num_workers:
             raise StrategyError(
-                f"spp: plan={plan} is for {plan.num_blocks} part(s) of a model; this one has {num_blocks}, and {num_workers} "
+                f"spp: plan={plan} is for {plan.num_blocks} part(s) of a model; "
+                f"this one has {num_blocks}, and {num_workers} "
                 "worker(s).\n  leave the plan out to have one made"
             )
         return plan

@@ -132,7 +132,8 @@ class FixedScaleQuantizer(ChunkQuantizer):
     def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
         if (exponents == TOO_LARGE).any():
             raise RunError(
-                f"a worker has a gradient above {self._max_magnitude:.3g}, which the factor {self._factor:g} cannot carry: the "
+                f"a worker has a gradient above {self._max_magnitude:.3g}, "
+                f"which the factor {self._factor:g} cannot carry: the "
                 "sum could overflow.\n  take a smaller scale, or scale=none for block floating point"
             )
         restored: Chunks = (sums / np.float64(self._factor)).astype(self._dtype)
