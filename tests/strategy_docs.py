@@ -19,7 +19,7 @@ def effects_table() -> str:
         for effect in EFFECT_DESCRIPTIONS
     }
     rows = [f"| {effect} | {what} | {', '.join(names[effect])} |" for effect, what in EFFECT_DESCRIPTIONS.items()]
-    return "\n".join(["| effect | what is learned | methods |", "|---|---|---|", *rows])
+    return "\n".join(["| effect | what is learned | strategies |", "|---|---|---|", *rows])
 
 
 def strategy_section(name: str) -> str:

@@ -17,8 +17,8 @@ TERMS: dict[str, str] = {
     "hidden communication": "Communication that overlaps with compute. It costs no time.",
     "rank, worker, server": "A rank is one process of a run. A worker is a rank that trains. A server is a rank that "
     "keeps parameters for the workers.",
-    "roofline": "An estimate of compute time from a data sheet: FLOP / peak rate or bytes / memory rate, whichever is "
-    "larger.",
+    "roofline": "An estimate of compute time from a data sheet: FLOP / peak rate or bytes / memory bandwidth, "
+    "whichever is larger.",
     "stall": "A pause of a rank: it waits for data in flight or for another rank.",
     "straggler": "A worker that is slower than the others, always or in some steps.",
     "task": "A model with real data. It trains, also in a simulation: it has a loss and a metric.",
