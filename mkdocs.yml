@@ -12,6 +12,20 @@ theme:
     - navigation.indexes
     - content.code.copy
 
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            heading_level: 3
+            show_root_heading: true
+            show_source: false
+            filters: ["!^_"]
+            docstring_options:
+              warn_missing_types: false
+
 extra_css:
   - images/site.css
 
@@ -48,6 +62,7 @@ nav:
   - Tasks: tasks.md
   - Workloads: workloads.md
   - The command line: cli.md
+  - API reference: api.md
   - Security: security.md
   - Errors: errors.md
   - Architecture: architecture.md

@@ -24,12 +24,14 @@ import pytest
 import torch
 import typer
 
+import geartrain
 from geartrain.analysis.report.glossary import TERMS
 from geartrain.cli import main
 from geartrain.cli.app import app
 from geartrain.common import errors
 from geartrain.perf.cluster import list_presets, load_cluster, parse_cluster
 from geartrain.strategies import STRATEGY_REGISTRY, parse_list
+from geartrain.training import authoring
 from tests import strategy_docs
 from tests.printed_text import same_line
 
@@ -286,3 +288,30 @@ def test_the_site_builds_without_warnings(tmp_path):
 def test_glossary_matches_report_hints():
     rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|$", PAGES["glossary.md"], re.MULTILINE))
     assert {word: rows.get(word) for word in TERMS} == TERMS
+
+
+def documented_names():
+    """Return the dotted names in the API reference."""
+    listed = set(re.findall(r"^::: (\S+)$", PAGES["api.md"], re.MULTILINE))
+    return listed | {f"{authoring.__name__}.{name}" for name in authoring.__all__}
+
+
+def imported_names(source):
+    """Yield the dotted names that `source` imports or accesses as `gt.NAME`."""
+    for statement in re.findall(r"^[ >]*((?:from|import) geartrain[^(\n]*(?:\([^)]*\))?)", source, re.MULTILINE):
+        node = ast.parse(statement).body[0]
+        prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        yield from (prefix + alias.name for alias in node.names)
+    yield from (f"geartrain.{name}" for name in re.findall(r"\bgt\.(\w+)", source))
+
+
+def test_api_reference_lists_every_public_name():
+    assert {f"geartrain.{name}" for name in geartrain.__all__ if not name.startswith("_")} <= documented_names()
+
+
+def test_docs_and_examples_import_only_documented_names():
+    sources = [path.read_text(encoding="utf-8") for path in (ROOT / "examples").rglob("*.py")]
+    for path in [ROOT / "README.md", *DOCS.rglob("*.md")]:
+        sources += [body for _, _, body in BLOCK.findall(path.read_text(encoding="utf-8"))]
+    imported = {name for source in sources for name in imported_names(source)}
+    assert imported - documented_names() == {"geartrain"}
