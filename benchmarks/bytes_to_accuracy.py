@@ -1,11 +1,10 @@
-"""Steps, seconds and bytes until `digits` is learned, each method with its own best learning rate.
+"""Measure the steps, time and bytes needed to learn `digits`, with a tuned learning rate per strategy.
 
     python benchmarks/bytes_to_accuracy.py sasg gossipfl [--out runs]
 
-Every method is tried with the same learning rates of plain SGD on seed 0, from the largest on until it takes longer.
-The best one is run with two more seeds, and what is printed are means over the three. Virtual time and bytes depend on
-the seeds alone, so other work on the machine changes only how long the command takes. Runs that stand in the folder
-given by `--out` are not repeated.
+Each strategy tries the same SGD learning rates on seed 0, in decreasing order until training gets slower. The best is
+run on two more seeds, and means over all three are printed. Results do not depend on host load. Runs already saved in
+`--out` are reused.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ SEEDS = (0, 1, 2)
 
 @dataclass(frozen=True, kw_only=True)
 class PlainDigits(Digits):
-    """Digits by a fully connected network, with SGD without momentum, as in the analyses of both papers.
+    """An MLP on digits, trained by SGD without momentum as in both papers' analyses.
 
     Args:
         hidden: width of the only hidden layer; 75 * hidden + 10 parameters.
         rate: learning rate.
-        own: each worker has a part of the images that no other worker sees; otherwise all are dealt anew in each epoch.
+        own: each worker has a part of the images that no other worker sees; otherwise they are reshuffled each epoch.
     """
 
     rate: float = 0.1
@@ -64,13 +63,13 @@ class PlainDigits(Digits):
             return super().batches(rank, num_workers, batch, seed)
         whole = super().batches(0, 1, 1437, seed).take()
         inputs, targets = whole.inputs.chunk(num_workers)[rank], whole.targets.chunk(num_workers)[rank]
-        return _OfOneSite(
+        return _SiteBatches(
             inputs, targets, rank=0, num_workers=1, batch=batch // num_workers, seed=seed, sites=num_workers
         )
 
 
-class _OfOneSite(ShardedBatches):
-    """Samples of one site among some that count alike."""
+class _SiteBatches(ShardedBatches):
+    """Batches of one site; all sites have equal weight."""
 
     def __init__(self, *data: Tensor, sites: int, **given: int) -> None:
         super().__init__(*data, **given)
@@ -83,7 +82,7 @@ class _OfOneSite(ShardedBatches):
 
 @dataclass(frozen=True, kw_only=True)
 class Study:
-    """Methods on one network."""
+    """The strategies to compare on one network."""
 
     cluster: str
     workers: int
@@ -134,7 +133,7 @@ STUDIES = {
 
 
 def run(study: Study, method: str, rate: float, seed: int) -> dict[str, Any]:
-    """One run, until the accuracy is reached or the steps are over."""
+    """Train until the target accuracy or the step limit is reached."""
     training = Trainer(
         strategy=parse(method),
         task=PlainDigits(hidden_size=study.hidden, rate=rate, own=study.own),
@@ -160,24 +159,24 @@ def run(study: Study, method: str, rate: float, seed: int) -> dict[str, Any]:
     }
 
 
-def best(study: Study, method: str, done: Results) -> list[dict[str, Any]]:
-    """The runs of all seeds with the learning rate that is best on the first one."""
+def run_best_lr(study: Study, method: str, done: ResultCache) -> list[dict[str, Any]]:
+    """Tune the learning rate on the first seed and return the runs of all seeds."""
     tried: list[dict[str, Any]] = []
     for rate in RATES:
         tried.append(done.get(study, method, rate, SEEDS[0]))
-        if len(tried) > 1 and _order(tried[-2]) < min(_order(tried[-1]), (True, 0.0)):
+        if len(tried) > 1 and _ranking_key(tried[-2]) < min(_ranking_key(tried[-1]), (True, 0.0)):
             break
-    chosen = min(tried, key=_order)
+    chosen = min(tried, key=_ranking_key)
     return [chosen, *(done.get(study, method, chosen["rate"], seed) for seed in SEEDS[1:])]
 
 
-def _order(one: dict[str, Any]) -> tuple[bool, float]:
-    """Who reached the accuracy sooner comes first, then who came nearer to it."""
+def _ranking_key(one: dict[str, Any]) -> tuple[bool, float]:
+    """Sort runs by how soon they reached the target, then by accuracy."""
     return one["seconds"] is None, one["seconds"] or 1 - one.get("accuracy", 0.0)
 
 
-class Results:
-    """Runs that are done, in a file with a line for each."""
+class ResultCache:
+    """A file of finished runs, one per line."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -195,12 +194,12 @@ class Results:
         return dict(self._found[-1])
 
 
-def rows(study: Study, done: Results) -> Iterator[str]:
-    """A line of the table for each method."""
+def format_rows(study: Study, done: ResultCache) -> Iterator[str]:
+    """Format one table row per strategy."""
     yield "| method | learning rate | reached | steps | virtual seconds | uploads | MB sent per worker |"
     yield "|---|---:|---:|---:|---:|---:|---:|"
     for method in study.methods:
-        runs = best(study, method, done)
+        runs = run_best_lr(study, method, done)
         there = [one for one in runs if one["seconds"] is not None]
         cells = [f"`{method}`", f"{runs[0]['rate']:g}", f"{len(there)} of {len(runs)}"]
         for name, form in (("steps", ".0f"), ("seconds", ".3g"), ("uploads", ".0f"), ("megabytes", ".3g")):
@@ -216,7 +215,7 @@ def main() -> None:
     given = parser.parse_args()
     torch.set_num_threads(1)
     for name in given.studies:
-        for row in rows(STUDIES[name], Results(given.out / f"{name}.jsonl")):
+        for row in format_rows(STUDIES[name], ResultCache(given.out / f"{name}.jsonl")):
             print(row, flush=True)
 
 

@@ -1,10 +1,9 @@
-"""Our collectives against gloo's on this machine, by size: processes of one host, so bytes go through memory.
+"""Compare geartrain's collectives with gloo's by message size, between processes on one host.
 
     python benchmarks/collectives.py [--ranks 2,4] [--sizes 4kB,64kB,1MB,16MB] [--repeats 7]
 
-Prints a table for each kind and number of ranks, in milliseconds: the median over repeats of the slowest rank's time,
-each repeat after a barrier. Load and cores are printed with it: with more ranks than cores, or beside other work,
-small sizes measure the host's scheduler.
+Prints a table per collective and rank count: the median time of the slowest rank in milliseconds, with a barrier before
+each repeat. On a busy or oversubscribed host, small sizes measure the OS scheduler, so the load is printed too.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ KINDS = ("all_reduce", "reduce_scatter", "all_gather", "broadcast", "reduce")
 
 
 @dataclass(frozen=True)
-class Measure:
-    """`main(ctx)`: every algorithm of every kind."""
+class CollectiveTimer:
+    """Per-rank program that times every algorithm of every collective."""
 
     sizes: tuple[int, ...]
     repeats: int
@@ -60,7 +59,7 @@ def main() -> None:
     sizes = tuple(int(parse_size(text)) for text in options.sizes.split(","))
     for ranks in map(int, options.ranks.split(",")):
         before = os.getloadavg()[0]
-        record = RealEngine().run(Measure(sizes, options.repeats), load_cluster("ethernet-1g"), workers=ranks)
+        record = RealEngine().run(CollectiveTimer(sizes, options.repeats), load_cluster("ethernet-1g"), workers=ranks)
         show(record.results[0], ranks)
         print(
             f"\n{os.cpu_count()} cores; load before {before:.1f}, after {os.getloadavg()[0]:.1f}; {record.wall:.0f} s"

@@ -1,15 +1,14 @@
-"""Compression against what there is: our PowerSGD beside PyTorch's DDP hook, and the bytes of top-k, in one run.
+"""Compare PowerSGD with PyTorch's DDP hook, and measure the traffic of top-k.
 
     python benchmarks/compression.py [--steps 20] [--turns 8]
 
-Two real processes on gloo take turns with the same model and data. Both start PowerSGD from the same weights, the same
-momentum and the same Q, after the two dense steps that PyTorch's hook wants; so they compute the same thing in another
-order. Checked, and told:
+Two gloo processes alternate between the implementations on the same model and data. Both start from the same weights,
+momentum and Q, after the two dense steps that PyTorch's hook requires, so only the order of operations differs. Checks:
 
-    time     the median over the turns of ours / PyTorch's; the bar is 1.05
-    losses   the largest difference relative to the loss; the bar is 1e-4: sums are made in another order, and a power
+    time     the median over the turns of ours / PyTorch's; the limit is 1.05
+    losses   the largest difference relative to the loss; the limit is 1e-4: sums are made in another order, and a power
              iteration hands differences on to the next step
-    bytes    a payload of `top_k:density=0.01` against the gradients' bytes; the bar is 3 %. What goes on the wire
+    bytes    a payload of `top_k:density=0.01` against the gradients' bytes; the limit is 3 %. What goes on the wire
              besides depends on the number of workers, and is told for two.
 """
 
@@ -23,7 +22,7 @@ import time
 from dataclasses import dataclass
 
 import torch
-from synchronous_vs_ddp import Fixed, Mlp
+from synchronous_vs_ddp import FixedBatches, Mlp
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
@@ -44,15 +43,15 @@ TIME_BAR, LOSS_BAR, BYTES_BAR = 1.05, 1e-4, 0.03
 
 
 @dataclass(frozen=True)
-class Turns:
-    """What each rank runs: (our seconds, theirs, our losses, theirs)."""
+class AlternatingTimer:
+    """Per-rank program that returns (our times, PyTorch's times, our losses, PyTorch's losses)."""
 
     steps: int
     turns: int
 
     def __call__(self, ctx: Context) -> tuple[list[float], list[float], list[float], list[float]]:
         torch.manual_seed(0)
-        task, batches = Mlp(), Fixed(ctx.rank, ctx.num_workers)
+        task, batches = Mlp(), FixedBatches(ctx.rank, ctx.num_workers)
         assert isinstance(ctx.workers, RecordingGroup)
         plain = ctx.workers.inner
         add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
@@ -77,7 +76,7 @@ class Turns:
             assert loss is not None
             return loss
 
-        for _ in range(2):  # dense, as the hook wants it
+        for _ in range(2):  # dense, as the hook requires
             their_step()
         exchange = ours.step_hooks.exchange
         assert isinstance(exchange, LowRankExchange) and len(exchange.buckets) == 1
@@ -100,7 +99,7 @@ class Turns:
 
 
 def bytes_of_top_k() -> tuple[float, float]:
-    """Share of the gradients' bytes that a payload has, and of the all-reduce's that two workers send."""
+    """Return payload size relative to the gradients, and two workers' traffic relative to all-reduce."""
     place, workload = Placement(load_cluster("local"), 2), task_workload(Mlp())
     sparse = parse("top_k:density=0.01").cost(workload, place, 64).sent[0].nbytes
     dense = parse("synchronous").cost(workload, place, 64).sent[0].nbytes
@@ -112,23 +111,25 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--turns", type=int, default=8)
     options = parser.parse_args()
-    record = RealEngine().run(Turns(options.steps, options.turns), load_cluster("local"), workers=2)
+    record = RealEngine().run(AlternatingTimer(options.steps, options.turns), load_cluster("local"), workers=2)
     ours, theirs, our_losses, their_losses = record.results[0]
-    ratios = [a / b for a, b in zip(ours[1:], theirs[1:], strict=True)]  # the first turn of both warms up
+    ratios = [a / b for a, b in zip(ours[1:], theirs[1:], strict=True)]  # the first round is warm-up
     median = statistics.median(ratios)
     apart = max(abs(a - b) / b for a, b in zip(our_losses, their_losses, strict=True))
     payload, wire = bytes_of_top_k()
     print(f"powersgd {statistics.median(ours) * 1e3:.2f} ms, PyTorch's hook {statistics.median(theirs) * 1e3:.2f} ms")
     print("ratios of the turns:", ", ".join(f"{ratio:.3f}" for ratio in ratios))
     met = [
-        _told(f"median ratio {median:.3f}", median, TIME_BAR),
-        _told(f"losses apart by {apart:.1e} at most, in {len(our_losses)} steps", apart, LOSS_BAR),
-        _told(f"top-k 1 %: {payload:.2%} of the gradients' bytes, {wire:.2%} of an all-reduce's", payload, BYTES_BAR),
+        _check_threshold(f"median ratio {median:.3f}", median, TIME_BAR),
+        _check_threshold(f"losses apart by {apart:.1e} at most, in {len(our_losses)} steps", apart, LOSS_BAR),
+        _check_threshold(
+            f"top-k 1 %: {payload:.2%} of the gradients' bytes, {wire:.2%} of an all-reduce's", payload, BYTES_BAR
+        ),
     ]
     return 0 if all(met) else 1
 
 
-def _told(text: str, value: float, bar: float) -> bool:
+def _check_threshold(text: str, value: float, bar: float) -> bool:
     print(f"{text} (bar {bar}){'' if value <= bar else '   MISSED'}")
     return value <= bar
 

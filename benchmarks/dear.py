@@ -1,13 +1,12 @@
-"""DeAR against wait-free backpropagation on emulated machines: communication that is not hidden, as long as computing.
+"""Compare DeAR's exposed communication with wait-free backpropagation on an emulated cluster.
 
     python benchmarks/dear.py [--workers 8] [--modules 20] [--size "2 MiB"] [--rate "100 Mbit/s"] [--mtu 9000]
                               [--exchange measured]
 
-Modules alike, each with one tensor. Computing is slept: for each module forward a third and backward two thirds of the
-time that its all-reduce takes on the wires, so a step computes as long as it communicates. Both methods have the same
-groups: one module each. Prints for both the exposed communication per step, emulated and simulated, the ratio (bar:
-60 %) and whether the cells can be believed: the bytes take at least five times a small all-reduce of as many ranks,
-and the host is less than 80 % busy. Needs the right to make network namespaces.
+The model has identical modules with one tensor and one bucket each. Compute is emulated by sleeping: forward takes one
+third and backward two thirds of the module's all-reduce time. Prints exposed communication per step, emulated and
+simulated, and the ratio between the strategies (threshold: 60%). A result is reliable if the transfer takes at least
+five times as long as a small all-reduce and host load is below 80%. Requires permission to create network namespaces.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ from geartrain.training.core.worker import Batch, Batches, Task
 from geartrain.training.trainer import Trainer
 
 BAR, FACTOR, BUSY = 0.60, 5.0, 0.80
-FLOPS = 1e9  # of the device: a gigaflop is a second
+FLOPS = 1e9  # device speed: one GFLOP takes one second
 
 
 class _Layer(torch.autograd.Function):
-    """Computes nothing, and is charged for it; its gradient has the size of the weight."""
+    """A no-op layer with a simulated compute cost and a gradient the size of its weight."""
 
     @staticmethod
     def forward(ctx: Any, signal: Tensor, weight: Tensor, seconds: float) -> Tensor:
@@ -67,13 +66,13 @@ class Module(nn.Module):
 
 
 @dataclass(frozen=True)
-class Alike(Task):
-    """Modules alike.
+class UniformLayers(Task):
+    """A task whose model consists of identical modules.
 
     Attributes:
-        modules: how many.
-        numel: elements of each.
-        seconds: of each one's forward; backward takes twice as long.
+        modules: number of modules.
+        numel: elements per module.
+        seconds: forward time per module; backward takes twice as long.
     """
 
     name, source = "alike", "made for this benchmark"
@@ -107,12 +106,12 @@ def cluster(workers: int, rate: float, mtu: int) -> Cluster:
     return Cluster(name="bench", source="chosen", nodes=nodes, topology=Star(link=wire))
 
 
-def balanced(machines: Cluster, workers: int, modules: int, size: int) -> tuple[Alike, float]:
-    """Modules of so many bytes that compute as long as their all-reduces take on the wires; seconds of all of them."""
+def balanced(machines: Cluster, workers: int, modules: int, size: int) -> tuple[UniformLayers, float]:
+    """Return a task whose compute time equals its all-reduce time, and that time in seconds."""
     place = Placement(machines, workers)
     goodput = min(place.bandwidth(rank, (rank + 1) % workers) for rank in range(workers))
     term = 2 * (workers - 1) / workers * size / goodput
-    return Alike(modules, size // 4, term / 3), modules * term
+    return UniformLayers(modules, size // 4, term / 3), modules * term
 
 
 def small_all_reduces(ctx: Context) -> float:
@@ -125,8 +124,10 @@ def small_all_reduces(ctx: Context) -> float:
     return statistics.median(took[5:])
 
 
-def measured(text: str, task: Alike, machines: Cluster, workers: int, steps: int) -> tuple[MeanStep, MeanStep, float]:
-    """The mean step emulated and simulated, and how busy the host was."""
+def measure_step(
+    text: str, task: UniformLayers, machines: Cluster, workers: int, steps: int
+) -> tuple[MeanStep, MeanStep, float]:
+    """Return the mean emulated and simulated step, and the host's load."""
     training = Trainer(strategy=parse(text), task=task, steps=steps, batch=workers, evaluate=False)
     record = EmulatedEngine(Roofline()).run(training, machines, workers=workers)
     simulated = SimulatedEngine(Roofline()).run(training, machines, workers=workers, meta=True)
@@ -156,7 +157,7 @@ def main() -> int:
     found: dict[str, tuple[float, float]] = {}
     believed = step >= FACTOR * small
     for text in ("synchronous:bucket_size=1B", f"dear:modules_per_bucket=1,exchange={options.exchange}"):
-        emulated, simulated, busy = measured(text, task, machines, workers, options.steps)
+        emulated, simulated, busy = measure_step(text, task, machines, workers, options.steps)
         believed = believed and busy < BUSY
         found[text] = emulated.exposed_communication, simulated.exposed_communication
         for name, mean in (("emulated", emulated), ("simulated", simulated)):

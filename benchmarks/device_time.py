@@ -1,26 +1,24 @@
-"""Device time predicted and measured on this machine: single operations by class, and whole steps from end to end.
+"""Compare predicted and measured device time on this machine, per operation class and per step.
 
     python benchmarks/device_time.py [--quick] [--cases digits,gpt2-1] [--ranks 1,2,4] [--clock cpu] [--results]
 
-Predicted, and held against the median step of real runs, of which nothing is fitted to:
+These predictions are compared with the median step of real runs, which are not used for fitting:
 
     curves only      kernels by class, as `measure_profile` finds them on grids of shapes
     + operations     every distinct operation of the step, measured alone (`measure_operations`); the step is never run
 
-All processes are told to keep memory that they have been given (`NUM_CHECKPOINTS_KEPT`). By itself glibc's allocator
-gives blocks of some megabytes back in one process and not in the next, from what happens to lie beside them: a step of
-packages-text then has 1,330 page faults or none, and takes 4.5 or 3.4 ms.
+All processes are configured to retain freed memory. Otherwise glibc returns large blocks to the OS unpredictably: a
+step of packages-text then has either 1,330 page faults or none, and takes 4.5 or 3.4 ms.
 
-With 2 and 4 processes the cluster has what they take from each other, and what an all-reduce adds, measured.
-Predicting and measuring take turns, each in a fresh process, and the median over the rounds counts.
+With 2 and 4 processes, the cluster includes measured contention and all-reduce times. Prediction and measurement
+alternate, each in a fresh process, and the median over rounds is reported.
 
-A core of a virtual machine may take twice as long for some seconds, whenever somebody else's computes on the other half
-of the real one. So of everything, operations and steps alike, the quickest turn counts.
+A virtual core can run at half speed for seconds while another tenant uses its sibling hyperthread, so the fastest
+repeat is used for both operations and steps.
 
-Bars, of `+ operations`: a mean error of 8 % and a worst of 15 % with one process, of 10 % and 20 % with several. Where
-one process runs, `cpu / wall` far below one says that other programs took the core: then errors are load and not
-prediction. `--clock cpu` prices by the CPU time of a thread and compares with the CPU time of the step (one process
-only), which a busy machine leaves almost alone.
+Thresholds for `+ operations`: 8% mean and 15% worst error with one process, 10% and 20% with several. With one process,
+`cpu / wall` far below one means that errors come from host load. `--clock cpu` uses CPU time instead (one process
+only), which is much less sensitive to load.
 """
 
 from __future__ import annotations
@@ -71,19 +69,19 @@ from geartrain.training.trainer import Trainer
 
 BARS = {1: (0.08, 0.15), 2: (0.10, 0.20), 4: (0.10, 0.20)}
 SIMULATED = 3  # steps, of which the first is left out
-PATIENCE = 400.0  # seconds of one part
-TABLES = 3  # of each operation the quickest counts
+TIMEOUT = 400.0  # seconds per stage
+TABLES = 3  # the fastest repeat of each operation is used
 TURN = 0.15  # seconds
-LENGTH = 128  # tokens of a sample of GPT-2
-KEPT = {
-    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),  # the most it takes
+LENGTH = 128  # GPT-2 sequence length
+MALLOC_ENV = {
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),  # upper bound
     "MALLOC_TRIM_THRESHOLD_": str(4 << 30),
 }
 
 
 @dataclass(frozen=True)
 class ResNet18(Task):
-    """ResNet-18 on random pictures of 224x224."""
+    """ResNet-18 on random 224x224 images."""
 
     name = "resnet18"
     source = "random pictures"
@@ -106,10 +104,10 @@ class ResNet18(Task):
         return ShardedBatches(pictures, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
-class Tied(nn.Sequential):
-    """GPT-2 whose head stays its token embedding when it is moved to tensors without numbers."""
+class TiedGPT2(nn.Sequential):
+    """GPT-2 whose LM head stays tied to the token embedding on the meta device."""
 
-    def _apply(self, fn: Callable[..., Any], recurse: bool = True) -> Tied:
+    def _apply(self, fn: Callable[..., Any], recurse: bool = True) -> TiedGPT2:
         super()._apply(fn, recurse)
         self.head.weight = self.embedding.token.weight
         return self
@@ -125,7 +123,7 @@ class GPT2Small(Task):
 
     def model(self, seed: int) -> nn.Module:
         made = seeded(seed, lambda: gpt2(GPT2Size(hidden_size=768, num_layers=12, num_heads=12, seq_len=LENGTH)))
-        return Tied(OrderedDict(made.named_children()))
+        return TiedGPT2(OrderedDict(made.named_children()))
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.AdamW(params, lr=1e-4, foreach=True)
@@ -154,9 +152,9 @@ class Case:
     Attributes:
         batch: samples of each worker.
         steps: measured ones of one process; of several as many fewer, as they share cores.
-        trainings: that are timed one after another, as short ones may fall into a slow second of the host.
-        numbers: they matter to what it costs, and are cheap to compute.
-        most_ranks, most_rounds: what the time allows.
+        trainings: number of repeats, because short runs are sensitive to host load.
+        numbers: whether to use real tensors, because their values affect the cost.
+        most_ranks, most_rounds: limits that bound the running time.
     """
 
     task: Callable[[], Task]
@@ -191,8 +189,8 @@ def training(case: Case, ranks: int, steps: int) -> Trainer:
 
 
 @dataclass(frozen=True)
-class Timed:
-    """`main(ctx)`: trainings whose steps are timed; of each, per step (wall seconds, CPU seconds of the process).
+class StepTimer:
+    """Per-rank program that returns (wall seconds, CPU seconds) for each step of each trainer.
 
     The first step of several trainings waits until the host is still, or each step of a single one, which are long.
     """
@@ -221,12 +219,12 @@ class Timed:
         return [(end[0] - begin[0], end[1] - begin[1]) for begin, end in pairs]
 
 
-def real_part(asked: dict[str, Any]) -> dict[str, float]:
-    """Seconds of a step: wall time of the slowest worker, and the mean CPU time of a worker."""
+def measure_steps(asked: dict[str, Any]) -> dict[str, float]:
+    """Return the slowest worker's wall time and the mean CPU time per step, in seconds."""
     case, ranks = CASES[asked["case"]], asked["ranks"]
     wanted = case.steps // 3 if asked["quick"] else case.steps
     steps = case.warm_up + max(3, wanted // ranks)
-    main = Timed(training(case, ranks, steps), 1 if asked["quick"] else case.trainings)
+    main = StepTimer(training(case, ranks, steps), 1 if asked["quick"] else case.trainings)
     results = RealEngine(device=asked["device"]).run(main, local_cluster(), workers=ranks).results
     taken = [
         step
@@ -234,13 +232,13 @@ def real_part(asked: dict[str, Any]) -> dict[str, float]:
         for step in list(zip(*of_ranks, strict=True))[case.warm_up :]
     ]
     return {
-        "wall": quietest_turn([max(wall for wall, _ in step) for step in taken]),
-        "cpu": quietest_turn([statistics.fmean(cpu for _, cpu in step) for step in taken]),
+        "wall": min_window_median([max(wall for wall, _ in step) for step in taken]),
+        "cpu": min_window_median([statistics.fmean(cpu for _, cpu in step) for step in taken]),
     }
 
 
-def quietest_turn(steps: Sequence[float]) -> float:
-    """The least median over turns of `TURN` seconds, or of one step where that is longer."""
+def min_window_median(steps: Sequence[float]) -> float:
+    """Return the lowest median over windows of `TURN` seconds (at least one step each)."""
     medians, turn = [], list[float]()
     for seconds in steps:
         turn.append(seconds)
@@ -250,8 +248,8 @@ def quietest_turn(steps: Sequence[float]) -> float:
     return min(medians or [statistics.median(turn)])
 
 
-def profile_part(asked: dict[str, Any]) -> dict[str, Any]:
-    """The profile of curves, saved; its errors."""
+def fit_device_profile(asked: dict[str, Any]) -> dict[str, Any]:
+    """Fit and save the device profile, and return its errors."""
     effort = QUICK_BUDGET if asked["quick"] else DEFAULT_BUDGET
     device = torch.device(asked["device"])
     found = measure_profile(device, effort, name="here", stage=lambda what: nullcontext(), clock=clock_of(asked))
@@ -259,8 +257,8 @@ def profile_part(asked: dict[str, Any]) -> dict[str, Any]:
     return {"errors": dict(found.errors)}
 
 
-def shared_part(asked: dict[str, Any]) -> dict[str, Any]:
-    """The curve of all-reduces of so many processes, and what they take from each other."""
+def measure_shared_costs(asked: dict[str, Any]) -> dict[str, Any]:
+    """Measure the all-reduce curve and the contention between processes."""
     ranks, program = asked["ranks"], ContentionBenchmark(QUICK_BUDGET if asked["quick"] else DEFAULT_BUDGET)
     results = RealEngine(device=asked["device"]).run(program, local_cluster(), workers=ranks).results
     sharing, curves = fit_contention(results)
@@ -268,12 +266,12 @@ def shared_part(asked: dict[str, Any]) -> dict[str, Any]:
     return {"measured": measured.model_dump(exclude_none=True)}
 
 
-def predicted_part(asked: dict[str, Any]) -> dict[str, Any]:
-    """Step times by curves alone, and with single operations, for each number of ranks."""
+def predict_steps(asked: dict[str, Any]) -> dict[str, Any]:
+    """Predict step times for each rank count, from fitted curves and from measured operations."""
     case, measured = CASES[asked["case"]], {int(ranks): one for ranks, one in asked["measured"].items()}
     rough = DeviceProfile.load(asked["profile"])
     ranks = [ranks for ranks in asked["all_ranks"] if ranks <= case.most_ranks]
-    steps = case.warm_up + case.steps // 2 if case.numbers else SIMULATED  # how many zeros there are half way
+    steps = case.warm_up + case.steps // 2 if case.numbers else SIMULATED  # sparsity halfway through training
     recorded = {
         each: record_step(training(case, each, 1), each, real_tensors=case.numbers, steps=steps) for each in ranks
     }
@@ -301,7 +299,7 @@ def measured_table(asked: dict[str, Any], recorded: Sequence[RecordedStep]) -> T
 
 
 def step_seconds(case: Case, ranks: int, profile: DeviceProfile, measured: Mapping[int, dict[str, Any]]) -> float:
-    """What `geartrain predict --task` says of a step."""
+    """Return the step time that `geartrain predict --task` reports."""
     cluster = local_cluster()
     if ranks in measured:
         cluster = cluster.model_copy(update={"measured": Measurements.model_validate(measured[ranks])})
@@ -317,7 +315,7 @@ def step_seconds(case: Case, ranks: int, profile: DeviceProfile, measured: Mappi
 
 
 def by_phase(recorded: RecordedStep, profile: DeviceProfile) -> dict[str, float]:
-    """Sums of the operations alone, without overheads."""
+    """Sum operation times by phase, excluding overheads."""
     entries = profile.table.entries if profile.table else {}
     sums = dict.fromkeys(PHASES, 0.0)
     for call in recorded.step:
@@ -330,22 +328,24 @@ def clock_of(asked: Mapping[str, Any]) -> Callable[[], float]:
 
 
 PARTS: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
-    "profile": profile_part,
-    "shared": shared_part,
-    "predicted": predicted_part,
-    "real": real_part,
+    "profile": fit_device_profile,
+    "shared": measure_shared_costs,
+    "predicted": predict_steps,
+    "real": measure_steps,
 }
 
 
-def part(name: str, asked: Mapping[str, Any]) -> dict[str, Any] | None:
-    """What a part found, run in a fresh process; None if it failed, which is told."""
+def run_in_subprocess(name: str, asked: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Run one stage in a fresh process. Report a failure and return None if it fails."""
     command = [sys.executable, __file__, "--part", name, "--asked", json.dumps(asked)]
     what = " ".join(str(one) for one in (name, asked.get("case", ""), asked.get("ranks", "")) if one != "")
     begin = time.perf_counter()
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, env={**os.environ, **KEPT})
+        done = subprocess.run(
+            command, capture_output=True, text=True, timeout=TIMEOUT, env={**os.environ, **MALLOC_ENV}
+        )
     except subprocess.TimeoutExpired:
-        print(f"  {what}: not done after {PATIENCE:.0f} s, left out", flush=True)
+        print(f"  {what}: not done after {TIMEOUT:.0f} s, left out", flush=True)
         return None
     if done.returncode:
         print(f"  {what}: failed\n{done.stderr[-1500:]}", flush=True)
@@ -360,7 +360,7 @@ def part(name: str, asked: Mapping[str, Any]) -> dict[str, Any] | None:
 
 @dataclass
 class Row:
-    """What the rounds found for one case and number of ranks."""
+    """Results of all rounds for one case and rank count."""
 
     case: str
     ranks: int
@@ -374,13 +374,13 @@ class Row:
         return statistics.median(which) / statistics.median(measured) - 1
 
 
-def rounds(options: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], list[Row]]:
-    """Everything measured; rows without a prediction or a measurement are left out."""
+def run_rounds(options: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], list[Row]]:
+    """Run all measurements, dropping rows that lack a prediction or a measurement."""
     end = time.monotonic() + 60 * options.minutes
     all_ranks = [int(one) for one in options.ranks.split(",")]
     common = {"quick": options.quick, "device": options.device, "clock": options.clock, "all_ranks": all_ranks}
     common["profile"] = str(folder / "profile.json")
-    errors = (part("profile", common) or sys.exit("no profile"))["errors"]
+    errors = (run_in_subprocess("profile", common) or sys.exit("no profile"))["errors"]
     rows = {
         (name, ranks): Row(name, ranks, [], [], [], [])
         for name in options.cases.split(",")
@@ -389,7 +389,7 @@ def rounds(options: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], l
     }
     for turn in range(options.rounds):
         print(f"round {turn + 1} of {options.rounds}", flush=True)
-        found = {ranks: part("shared", {**common, "ranks": ranks}) for ranks in all_ranks if ranks > 1}
+        found = {ranks: run_in_subprocess("shared", {**common, "ranks": ranks}) for ranks in all_ranks if ranks > 1}
         measured = {ranks: one["measured"] for ranks, one in found.items() if one}
         for one in measured.values():
             print(f"    {one['sharing'][0]}", flush=True)
@@ -404,7 +404,7 @@ def rounds(options: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], l
 
 
 def one_case(asked: dict[str, Any], rows: dict[tuple[str, int], Row]) -> None:
-    predicted = part("predicted", asked) or {}
+    predicted = run_in_subprocess("predicted", asked) or {}
     for ranks in asked["all_ranks"]:
         row = rows.get((asked["case"], ranks))
         if row is None:
@@ -414,7 +414,7 @@ def one_case(asked: dict[str, Any], rows: dict[tuple[str, int], Row]) -> None:
             row.operations.append(predicted[str(ranks)]["operations"])
             if predicted[str(ranks)]["left out"]:
                 print(f"    {predicted[str(ranks)]['left out']}")
-        real = part("real", {**asked, "ranks": ranks})
+        real = run_in_subprocess("real", {**asked, "ranks": ranks})
         if real:
             row.wall.append(real["wall"])
             row.cpu.append(real["cpu"])
@@ -496,7 +496,7 @@ def main() -> int:
         return 0
     options.rounds = options.rounds or (1 if options.quick else 2)
     with tempfile.TemporaryDirectory() as folder:
-        errors, rows = rounds(options, Path(folder))
+        errors, rows = run_rounds(options, Path(folder))
     text = report(options, errors, rows)
     print(f"\n{text}")
     if options.results:

@@ -1,10 +1,9 @@
-"""How true emulated networks are: rates, delays, the load a relay carries, all-reduces against closed forms, starts.
+"""Measure the accuracy of emulated links: bandwidth, latency, relay load, all-reduce and startup time.
 
     python benchmarks/emulated_links.py [rates] [delays] [collectives] [start]
 
-Prints a line per case with what was asked for, what came and the error; the best of `TRIES`, as a busy host slows a
-short measurement down and never speeds it up, and the median beside it. The share of the host's cores in use meanwhile
-says how far to trust it. Needs the right to make network namespaces.
+Prints the configured value, measured value and error for each case. Load only slows measurements down, so the best of
+`TRIES` is shown next to the median and the host's load. Requires permission to create network namespaces.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def cluster(topology: Star | Matrix) -> Cluster:
 
 
 class Stream:
-    """Seconds in which rank 1 gets `size` bytes from rank 0 in one message."""
+    """Times one message of `size` bytes from rank 0 to rank 1."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -52,7 +51,7 @@ class Stream:
 
 
 class AllReduce:
-    """Seconds of all-reduces, gloo's or our own ring's; the first one, in which connections grow, is left out."""
+    """Times gloo's or geartrain's ring all-reduce, excluding one warm-up call."""
 
     def __init__(self, size: int, own: bool) -> None:
         self.size, self.own = size, own
@@ -70,7 +69,7 @@ class AllReduce:
         return took[1:]
 
 
-def nothing(ctx: Context) -> None:
+def noop(ctx: Context) -> None:
     dist.barrier(ctx.workers)
 
 
@@ -82,11 +81,11 @@ def line(name: str, wanted: float, took: list[float], record: RunRecord) -> None
 
 
 def slowest(record: RunRecord) -> list[float]:
-    """Of each turn, the time of the rank that took longest."""
+    """Return the slowest rank's time for each repeat."""
     return [max(times) for times in zip(*record.results, strict=True)]
 
 
-def rates() -> None:
+def measure_bandwidths() -> None:
     for mtu in ("1500 B", "9000 B"):
         for rate in (50e6, 100e6, 400e6, 1e9, 2.5e9, 10e9):
             wire = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=mtu)
@@ -95,10 +94,10 @@ def rates() -> None:
             line(f"stream, {rate / 1e6:g} Mbit/s, mtu {mtu}", size / wire.goodput, record.results[1], record)
 
 
-def delays() -> None:
+def measure_latencies() -> None:
     for latency in (200e-6, 500e-6, 1e-3, 5e-3, 20e-3):
         record = EmulatedEngine().run(
-            nothing, cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency=latency))), workers=2
+            noop, cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency=latency))), workers=2
         )
         (ping,) = record.emulation["delay"]["pings"]
         print(
@@ -134,7 +133,7 @@ def start() -> None:
         for _ in range(4):
             begun = time.monotonic()
             EmulatedEngine().run(
-                nothing, cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="0 s"))), workers=workers
+                noop, cluster(Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="0 s"))), workers=workers
             )
             took.append(time.monotonic() - begun)
         print(f"{workers} nodes, whole run of nothing: first {took[0]:.2f} s, then {min(took[1:]):.2f} s", flush=True)
@@ -142,6 +141,6 @@ def start() -> None:
 
 if __name__ == "__main__":
     chosen = sys.argv[1:] or ["rates", "delays", "collectives", "start"]
-    parts = {"rates": rates, "delays": delays, "collectives": collectives, "start": start}
+    parts = {"rates": measure_bandwidths, "delays": measure_latencies, "collectives": collectives, "start": start}
     for part in chosen:
         parts[part]()

@@ -1,4 +1,4 @@
-"""How well asynchronous SGD generalises against the delay of its gradients, with a fixed step and with a reduced one.
+"""Measure how staleness affects the generalisation of asynchronous SGD, at fixed and reduced step sizes.
 
     delay        tau_max = W - 1 of W equal workers, in {0, 1, 4, 16, 64}; the same number of updates for all
     fixed        w <- w - rate * g
@@ -6,9 +6,8 @@
     gap          test loss - training loss
     twin         |w_S - w_S'|: the same run on a training set in which one sample is another one
 
-A small network on a part of `digits` with plain SGD, every gradient from samples drawn with replacement, under the
-virtual clock: the numbers depend on the seed alone. A reduced step is stable, and it has also come less
-far after as many updates; so every row shows the training loss beside the gap.
+Simulates plain SGD of a small network on a subset of `digits`, sampled with replacement. Results depend only on the
+seed. A reduced step size is stable but makes less progress, so each row shows the training loss next to the gap.
 
     python benchmarks/generalisation.py --out generalisation.json
 
@@ -44,14 +43,14 @@ UPDATES = 2210
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part(Task):
-    """Part of the digits; drawn from with replacement.
+class DigitsSubset(Task):
+    """A subset of the digits, sampled with replacement.
 
     Args:
-        samples: in the training set.
-        twin: its first sample is another one.
-        rate: of plain SGD.
-        share: samples of a gradient.
+        samples: size of the training set.
+        twin: whether to replace the first sample.
+        rate: learning rate of plain SGD.
+        share: local batch size.
     """
 
     name = "part-of-digits"
@@ -89,11 +88,11 @@ class Part(Task):
         return whole.inputs[order], whole.targets[order]
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return _Drawn(*self.data(), self.share, 1 / num_workers, seed * 1000 + rank)
+        return _ResampledBatches(*self.data(), self.share, 1 / num_workers, seed * 1000 + rank)
 
 
-class _Drawn:
-    """Samples drawn with replacement, from a stream of the worker's own."""
+class _ResampledBatches:
+    """Batches sampled with replacement from a per-worker random stream."""
 
     def __init__(self, inputs: Tensor, targets: Tensor, share: int, weight: float, seed: int) -> None:
         self._inputs, self._targets, self._share, self._weight = inputs, targets, share, weight
@@ -111,11 +110,11 @@ class _Drawn:
 
 
 @dataclass(frozen=True)
-class Trained:
-    """`main(ctx)`: train, and hand back the model's measures and weights."""
+class TrainAndEvaluate:
+    """Per-rank program that trains and returns the model's metrics and weights."""
 
     strategy: AsyncSGD
-    task: Part
+    task: DigitsSubset
     updates: int
     seed: int
 
@@ -138,7 +137,7 @@ class Trained:
 
 @dataclass(frozen=True)
 class Row:
-    """One setting; means over the seeds."""
+    """Results of one configuration, averaged over seeds."""
 
     delay: int
     mean_staleness: float
@@ -150,10 +149,10 @@ class Row:
     twin: float
 
 
-def train(delay: int, step: str, task: Part, updates: int, seed: int) -> tuple[dict[str, float], Tensor, float]:
-    """Measures, weights and the mean staleness of a run."""
+def train(delay: int, step: str, task: DigitsSubset, updates: int, seed: int) -> tuple[dict[str, float], Tensor, float]:
+    """Train once and return the metrics, weights and mean staleness."""
     strategy = AsyncSGD(lr_schedule="static" if step == "reduced" else "constant")
-    workers, main = delay + 1, Trained(strategy, task, updates, seed)
+    workers, main = delay + 1, TrainAndEvaluate(strategy, task, updates, seed)
     services = strategy.roles(workers).services
     record = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=services, seed=seed)
     ages = [age for mark in record.logs[-1].steps for age in mark.values["staleness"]]
@@ -162,14 +161,14 @@ def train(delay: int, step: str, task: Part, updates: int, seed: int) -> tuple[d
 
 
 def study(updates: int, seeds: int, delays: Iterable[int] = DELAYS, samples: int = 200) -> list[Row]:
-    """All rows."""
+    """Run every configuration and return its row."""
     rows = []
     for delay in delays:
         for step in ("fixed", "reduced") if delay else ("fixed",):
             found = []
             for seed in range(seeds):
-                measured, weights, age = train(delay, step, Part(samples=samples), updates, seed)
-                _, other, _ = train(delay, step, Part(samples=samples, twin=True), updates, seed)
+                measured, weights, age = train(delay, step, DigitsSubset(samples=samples), updates, seed)
+                _, other, _ = train(delay, step, DigitsSubset(samples=samples, twin=True), updates, seed)
                 found.append({**measured, "age": age, "twin": (weights - other).norm().item()})
             mean = {name: statistics.fmean(one[name] for one in found) for name in found[0]}
             gap = mean["test_loss"] - mean["training_loss"]
@@ -179,7 +178,7 @@ def study(updates: int, seeds: int, delays: Iterable[int] = DELAYS, samples: int
 
 
 def table(rows: Iterable[Row]) -> str:
-    """As Markdown."""
+    """Format the rows as a Markdown table."""
     lines = [
         "| delay | mean staleness | step | training loss | test loss | gap | test accuracy | twin distance |",
         "|---:|---:|---|---:|---:|---:|---:|---:|",

@@ -1,9 +1,9 @@
-"""64 simulated AD-PSGD workers on digits: batch 32 each, 500 steps, evaluated twice; two runs with one history.
+"""Time 500 steps of 64 simulated AD-PSGD workers on digits, and check that two runs are identical.
 
     python benchmarks/gossip.py
 
-Prints the wall time of each run with its bar, what was learned and how often models were averaged, and ends with status
-1 when the bar is missed or the histories differ.
+Prints each run's wall time, metrics and number of model averages. Exits with status 1 if the threshold is missed or the
+histories differ.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ BAR = 240.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Streams(Digits):
-    """Digits, of which every worker takes 32 at a time from a stream of its own: 64 times 32 are more than all."""
+class StreamedDigits(Digits):
+    """Digits with an independent stream per worker, because 64 batches of 32 exceed the dataset."""
 
     samples: int = 32
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return Own(super().batches(rank, num_workers, batch, seed), self.samples, num_workers)
+        return WorkerBatches(super().batches(rank, num_workers, batch, seed), self.samples, num_workers)
 
 
 @dataclass
-class Own(Batches):
-    """A worker's stream in equal batches, each with the weight of one worker."""
+class WorkerBatches(Batches):
+    """One worker's stream of batches; all workers have equal weight."""
 
     stream: Batches
     samples: int
@@ -58,10 +58,10 @@ class Own(Batches):
 
 
 def run(strategy: str, workers: int, steps: int) -> RunRecord:
-    """One run; a kernel takes 10 us, so that a gradient lasts about as long as an exchange on 10 Gbit/s."""
+    """Run once with 10 us kernels, so that a gradient takes about as long as an exchange at 10 Gbit/s."""
     targets = StoppingTargets(evaluate_every=steps // 2)
     main = Trainer(
-        strategy=parse(strategy), task=Streams(), steps=steps, batch=workers, targets=targets, evaluate=False
+        strategy=parse(strategy), task=StreamedDigits(), steps=steps, batch=workers, targets=targets, evaluate=False
     )
     return SimulatedEngine(ConstantCompute(10e-6)).run(main, load_cluster("ethernet-10g"), workers=workers)
 

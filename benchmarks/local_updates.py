@@ -1,18 +1,18 @@
-"""Local updates against others' implementations, and how much communication stays exposed.
+"""Compare local-update strategies with reference implementations, and measure exposed communication.
 
     python benchmarks/local_updates.py post_local [--steps 40] [--turns 8]    against PyTorch's post-local SGD
     python benchmarks/local_updates.py diloco [--steps 40] [--turns 8]        against torchft's DiLoCo, where installed
     python benchmarks/local_updates.py exposed [--workers 8] [--steps 12]     on an emulated cluster
 
 The first two run on two real processes, taking turns in one run: same model, data, periods. They print the median time
-per step of each, the ratio of every pair of turns, and the largest difference of a loss in the first 40 steps, before
-differences of the last bit have grown; the bars are a median ratio of 1.05, and losses equal to 1e-5. PyTorch's is
+per step of each, the ratio of every pair of rounds, and the largest difference of a loss in the first 40 steps, before
+differences of the last bit have grown; the limits are a median ratio of 1.05, and losses equal to 1e-5. PyTorch's is
 DistributedDataParallel with `post_localSGD_hook` and `PeriodicModelAverager`. torchft (`pip install torchft`, 0.2 was
 tried) averages through a manager that looks after failures; a manager that does nothing but average stands in for it,
 so that algorithms are compared, not fault tolerance.
 
-The third compares the exposed communication of `dasgd` and `cocod_sgd` with that of `synchronous` on emulated wires,
-with the model and the machines of `benchmarks/dear.py`; the bar is a tenth.
+The third compares the exposed communication of `dasgd` and `cocod_sgd` with that of `synchronous` on emulated links,
+with the model and the machines of `benchmarks/dear.py`; the limit is a tenth.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ LOSS_STEPS = 40
 
 
 class MlpAdamW(Mlp):
-    """With the inner optimizer of DiLoCo."""
+    """The MLP task with AdamW, DiLoCo's inner optimizer."""
 
     name = "mlp-adamw"
 
@@ -61,8 +61,8 @@ class MlpAdamW(Mlp):
         return torch.optim.AdamW(params, lr=1e-3)
 
 
-class Drawn:
-    """Sixteen batches of this worker's, again and again, drawn beforehand: data costs nothing here."""
+class PreloadedBatches:
+    """Cycles through sixteen preloaded batches, to exclude data loading from the timing."""
 
     def __init__(self, rank: int, num_workers: int) -> None:
         generator = torch.Generator().manual_seed(rank)
@@ -86,8 +86,8 @@ class Drawn:
 
 
 def torch_post_local(ctx: Context, group: dist.ProcessGroup) -> Callable[[], float]:
-    """PyTorch's own. Its averager counts from 0, so that it averages after the same steps as ours."""
-    task, batches = Mlp(), Drawn(ctx.rank, ctx.num_workers)
+    """Set up PyTorch's post-local SGD so that it averages after the same steps as geartrain."""
+    task, batches = Mlp(), PreloadedBatches(ctx.rank, ctx.num_workers)
     ddp = nn.parallel.DistributedDataParallel(task.model(ctx.seed), process_group=group)
     state = PostLocalSGDState(group, None, start_localSGD_iter=SWITCH, post_local_gradient_allreduce=False)
     ddp.register_comm_hook(state, post_localSGD_hook)
@@ -105,8 +105,8 @@ def torch_post_local(ctx: Context, group: dist.ProcessGroup) -> Callable[[], flo
     return step
 
 
-class Averaged:
-    """The part of a work that torchft's DiLoCo uses."""
+class AveragingWork:
+    """The subset of `dist.Work` that torchft's DiLoCo uses."""
 
     def __init__(self, work: Any, tensor: Tensor, count: int) -> None:
         self._work, self._tensor, self._count = work, tensor, count
@@ -117,20 +117,20 @@ class Averaged:
 
     def wait(self) -> bool:
         self._work.wait()
-        self._future.set_result([self._tensor.div_(self._count)])  # what was to come then happens here
+        self._future.set_result([self._tensor.div_(self._count)])  # run the deferred callback now
         return True
 
 
 class AveragingManager:
-    """Stands in for torchft's manager: everybody is well, and a sum becomes a mean."""
+    """A fake torchft manager that reports no failures and averages in its all-reduce."""
 
     _use_async_quorum = False
 
     def __init__(self, group: dist.ProcessGroup, count: int) -> None:
         self._group, self._count, self._steps = group, count, 0
 
-    def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> Averaged:
-        return Averaged(dist.all_reduce(tensor, group=self._group, async_op=True), tensor, self._count)
+    def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> AveragingWork:
+        return AveragingWork(dist.all_reduce(tensor, group=self._group, async_op=True), tensor, self._count)
 
     def should_commit(self) -> bool:
         self._steps += 1
@@ -153,10 +153,10 @@ class AveragingManager:
 
 
 def torchft_diloco(ctx: Context, group: dist.ProcessGroup) -> Callable[[], float]:
-    """torchft's, in one fragment, its pseudo-gradients in one bucket."""
+    """Set up torchft's DiLoCo with one fragment and one bucket of pseudo-gradients."""
     from torchft.local_sgd import DiLoCo
 
-    task, batches = MlpAdamW(), Drawn(ctx.rank, ctx.num_workers)
+    task, batches = MlpAdamW(), PreloadedBatches(ctx.rank, ctx.num_workers)
     model = task.model(ctx.seed)
     inner = task.optimizer(model.parameters())
     outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
@@ -174,30 +174,30 @@ def torchft_diloco(ctx: Context, group: dist.ProcessGroup) -> Callable[[], float
     return step
 
 
-class Theirs(Protocol):
+class Reference(Protocol):
     def __call__(self, ctx: Context, group: dist.ProcessGroup) -> Callable[[], float]: ...
 
 
 @dataclass(frozen=True)
-class Turns:
-    """What each rank runs; returns seconds per step of each turn, ours and theirs, and how far early losses differ."""
+class AlternatingTimer:
+    """Per-rank program that returns both implementations' step times and their early loss difference."""
 
     strategy: str
     task: Task
-    theirs: Theirs
+    theirs: Reference
     steps: int
     turns: int
 
     def __call__(self, ctx: Context) -> tuple[list[float], list[float], float]:
         worker = parse(self.strategy).bind(ctx, self.task)
-        batches = Drawn(ctx.rank, ctx.num_workers)
+        batches = PreloadedBatches(ctx.rank, ctx.num_workers)
         assert isinstance(ctx.workers, RecordingGroup)
-        plain = ctx.workers.inner  # others' run on gloo itself, where nothing is recorded
+        plain = ctx.workers.inner  # references use gloo directly, without tracing
         add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ways = (lambda: worker.step(batches).loss, self.theirs(ctx, plain))
         seconds: tuple[list[float], list[float]] = ([], [])
         losses: tuple[list[float], list[float]] = ([], [])
-        for turn in range(-1, self.turns):  # the first turn of both only warms up, and is past the switch after it
+        for turn in range(-1, self.turns):  # the first round is warm-up and covers the switch to local steps
             for kept, seen, way in zip(seconds, losses, ways, strict=True):
                 plain.barrier().wait()
                 began = time.perf_counter()
@@ -208,8 +208,8 @@ class Turns:
         return *seconds, max(abs(a - b) for a, b in list(zip(*losses, strict=True))[:LOSS_STEPS])
 
 
-def compare(name: str, turns: Turns) -> int:
-    """Print the two side by side; 0 if the bars are reached."""
+def compare(name: str, turns: AlternatingTimer) -> int:
+    """Print both implementations' results. Return 0 if they meet the thresholds."""
     record = RealEngine("cpu").run(turns, load_cluster("local"), workers=2)
     ours, theirs, _ = record.results[0]
     apart = max(result[2] for result in record.results)
@@ -223,9 +223,9 @@ def compare(name: str, turns: Turns) -> int:
 
 
 def exposed(workers: int, steps: int) -> int:
-    """Print the exposed communication of each method; 0 if the delayed ones stay below a tenth of synchronous.
+    """Print exposed communication. Return 0 if the delayed strategies expose under 10% of what DDP does.
 
-    40 MiB of gradients on 200 Mbit/s; a step computes, which is slept, as long as its all-reduce takes.
+    40 MiB of gradients on 200 Mbit/s; compute is a sleep as long as the all-reduce.
     """
     machines = cluster(workers, parse_bandwidth("200 Mbit/s"), mtu=9000)
     task, seconds = balanced(machines, workers, modules=20, size=2 << 20)
@@ -235,7 +235,7 @@ def exposed(workers: int, steps: int) -> int:
     for text in ("synchronous", "dasgd:period=4,delay=2", "cocod_sgd:period=4"):
         training = Trainer(strategy=parse(text), task=task, steps=steps, batch=workers, evaluate=False)
         record = EmulatedEngine(Roofline()).run(training, machines, workers=workers)
-        # The first round of the delayed ones has nothing to wait for.
+        # The first round of the delayed strategies has nothing to wait for.
         shares = [step.times for rank in break_down_run(record).ranks for step in rank.steps[4:]]
         still = statistics.mean(share.exposed_communication for share in shares)
         reference, busy = reference or still, float(record.emulation["host_busy"])
@@ -263,12 +263,15 @@ def main() -> int:
     steps = options.steps or 40
     if options.what == "post_local":
         strategy = f"local_sgd:period={PERIOD},warmup={SWITCH}"
-        return compare("PyTorch's post-local SGD", Turns(strategy, Mlp(), torch_post_local, steps, options.turns))
+        return compare(
+            "PyTorch's post-local SGD", AlternatingTimer(strategy, Mlp(), torch_post_local, steps, options.turns)
+        )
     if importlib.util.find_spec("torchft") is None:
         print("torchft is not installed, so there is nothing to compare with: pip install torchft")
         return 2
     return compare(
-        "torchft's DiLoCo", Turns(f"diloco:period={PERIOD}", MlpAdamW(), torchft_diloco, steps, options.turns)
+        "torchft's DiLoCo",
+        AlternatingTimer(f"diloco:period={PERIOD}", MlpAdamW(), torchft_diloco, steps, options.turns),
     )
 
 

@@ -1,11 +1,10 @@
-"""Memory: the peak that a closed form predicts against the bytes of real tensors that live at a time.
+"""Compare the analytical model's peak memory with the measured size of live tensors.
 
     python benchmarks/memory.py [CASE ...]      all cases unless some are named; `--list` names them
 
-Each case trains in fresh processes of the real engine for a few steps under PyTorch's profiler, which sees every
-allocation of a worker's thread; the worker that needs most is told, as in the closed form. Beside it stands the
-growth of its resident memory at its highest, which holds more: what kernels take for themselves, libraries loaded on
-the way, what the allocator keeps. Data is loaded before. The bar is 10 % of the live bytes.
+Each case trains for a few steps on the real engine under PyTorch's profiler, with data preloaded, and reports the
+worker with the highest peak. Peak growth of resident memory is also shown; it includes kernel workspaces, libraries and
+allocator caches. The threshold is 10% of the live bytes.
 """
 
 from __future__ import annotations
@@ -46,8 +45,8 @@ BAR = 0.10
 CLUSTER = load_cluster("local")
 
 
-class Made(Task):
-    """A model on the same random samples at every step; labels fit what it returns."""
+class SyntheticTask(Task):
+    """A task with one fixed random batch, whose labels match the model's output."""
 
     source = "made up"
 
@@ -63,12 +62,12 @@ class Made(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         inputs, targets = self.example(batch // num_workers)
-        return Fixed(Batch(inputs, targets, 1 / num_workers))
+        return FixedBatches(Batch(inputs, targets, 1 / num_workers))
 
 
 @dataclass(frozen=True)
-class Fixed:
-    """The same samples at every step."""
+class FixedBatches:
+    """Returns the same batch at every step."""
 
     batch: Batch
 
@@ -83,8 +82,8 @@ class Fixed:
 
 
 @dataclass(frozen=True)
-class ResNet18(Made):
-    """Pictures of 224x224, SGD with momentum."""
+class ResNet18(SyntheticTask):
+    """ResNet-18 on 224x224 images, trained by SGD with momentum."""
 
     name = "resnet18"
 
@@ -99,8 +98,8 @@ class ResNet18(Made):
 
 
 @dataclass(frozen=True)
-class GPT2Small(Made):
-    """Windows of some tokens, AdamW."""
+class GPT2Small(SyntheticTask):
+    """GPT-2 small on token sequences, trained by AdamW."""
 
     length: int
     name = "gpt2"
@@ -118,7 +117,7 @@ class GPT2Small(Made):
 
 @dataclass(frozen=True)
 class Case:
-    """One row: what is trained, how, in which global batch, by how many workers."""
+    """A task, strategy, global batch size and worker count."""
 
     task: Task
     what: str
@@ -156,10 +155,10 @@ CASES = [
 
 
 @dataclass(frozen=True)
-class Watched:
-    """What each rank runs: (live bytes at the peak, growth of resident memory).
+class MemoryProbe:
+    """Per-rank program that returns (peak live bytes, growth of resident memory).
 
-    A server works in lanes, which the profiler does not see: of it, what lives at its end, without temporaries.
+    The profiler cannot see a server's background tasks, so servers report their live tensors at the end.
     """
 
     training: Trainer
@@ -167,7 +166,7 @@ class Watched:
     def __call__(self, ctx: Context) -> tuple[int, int]:
         training = self.training
         training.task.batches(0, ctx.num_workers, training.batch, 0).take()
-        before = resident()
+        before = resident_bytes()
         peak = measure_peak_bytes(lambda: training(ctx)) if ctx.role == "worker" else _served(lambda: training(ctx))
         return peak, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 - before
 
@@ -184,13 +183,13 @@ def _all_tensors() -> list[Tensor]:
     return [one for one in gc.get_objects() if type(one) in (Tensor, nn.Parameter)]
 
 
-def resident() -> int:
-    """Bytes of this process in memory now."""
+def resident_bytes() -> int:
+    """Return this process's resident memory in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def predicted(case: Case) -> tuple[Strategy, Mapping[str, int], Sequence[Mapping[str, int]]]:
-    """The strategy with all decided, and the memory of a worker and of each service, by closed form."""
+def predict_memory(case: Case) -> tuple[Strategy, Mapping[str, int], Sequence[Mapping[str, int]]]:
+    """Return the resolved strategy and the predicted memory of a worker and of each service."""
     strategy, workload = parse(case.strategy), task_workload(case.task)
     place = Placement(CLUSTER, case.workers, strategy.roles(case.workers).services)
     given = (workload, place, case.batch, ROOFLINE)
@@ -200,11 +199,11 @@ def predicted(case: Case) -> tuple[Strategy, Mapping[str, int], Sequence[Mapping
 
 
 def row(case: Case) -> tuple[str, float]:
-    """A line of the table, and the error of the worker's peak."""
-    strategy, kinds, services = predicted(case)
+    """Return a table row and the error of the worker's predicted peak."""
+    strategy, kinds, services = predict_memory(case)
     training = Trainer(strategy=strategy, task=case.task, steps=case.steps, batch=case.batch, evaluate=False)
     record = RealEngine("cpu", timeout=900).run(
-        Watched(training), CLUSTER, workers=case.workers, services=strategy.roles(case.workers).services
+        MemoryProbe(training), CLUSTER, workers=case.workers, services=strategy.roles(case.workers).services
     )
     peak, grown = max(record.results[: case.workers])
     error = total_bytes(kinds) / peak - 1
@@ -236,7 +235,7 @@ def main() -> int:
         text, error = row(case)
         print(text, flush=True)
         worst = max(worst, abs(error))
-    print(f"\nLargest error {worst:.1%}; the bar is {BAR:.0%}.")
+    print(f"\nLargest error {worst:.1%}; the limit is {BAR:.0%}.")
     return int(worst > BAR)
 
 

@@ -1,4 +1,4 @@
-"""How long the network takes for 1,024 flows on a two-level tree, all under way at once, with 2,048 distinct events.
+"""Time the network simulator on 1,024 concurrent flows in a two-level tree (2,048 distinct events).
 
     python benchmarks/network_flows.py
 
@@ -22,7 +22,7 @@ LIMIT = 5.0
 
 
 def tree() -> float:
-    """Wall seconds of the tree load; the rates are checked in a second run."""
+    """Return the wall time of the tree scenario in seconds. A second run checks the flow rates."""
     capacities, arrivals = tree_load(1024, seed=1)
     network = FluidNetwork(capacities)
     started = time.perf_counter()
@@ -44,24 +44,24 @@ def tree() -> float:
 
 
 def until_idle(network: FluidNetwork) -> None:
-    """Ends all flows."""
+    """Advance the network until all flows finish."""
     while (now := network.next_event()) < float("inf"):
         network.advance(now)
 
 
-def nothing(now: float) -> None:
-    """What happens when a flow ends."""
+def noop(now: float) -> None:
+    """Ignore the completion of a flow."""
 
 
 def ring(num_steps: int = 50) -> int:
-    """1,024 neighbours send to the next, at distinct times: no two flows share a link. Returns the number of flows."""
+    """Run 1,024 staggered flows around a ring, with no shared links. Return the number of flows."""
     network = FluidNetwork([1.25e9] * 2048)
     for step in range(num_steps):
         for rank in range(1024):
             now = step + rank * 1e-6
             while (due := network.next_event()) <= now:
                 network.advance(due)
-            network.start(now, 1e5, [2 * rank, 2 * ((rank + 1) % 1024) + 1], nothing)
+            network.start(now, 1e5, [2 * rank, 2 * ((rank + 1) % 1024) + 1], noop)
         until_idle(network)
     return num_steps * 1024
 
@@ -70,7 +70,7 @@ def incast() -> int:
     """1,023 flows of distinct sizes into one link."""
     network = FluidNetwork([1.25e9] * 1024)
     for rank in range(1, 1024):
-        network.start(0.0, 1e6 + rank, [rank, 0], nothing)
+        network.start(0.0, 1e6 + rank, [rank, 0], noop)
     until_idle(network)
     return 1023
 
@@ -79,7 +79,7 @@ def activities(num_activities: int = 200) -> int:
     """One collective after another, each a single activity on the 2,048 links of 1,024 ranks."""
     network = FluidNetwork([1.25e9] * 2048)
     for step in range(num_activities):
-        network.start(float(step), 1, dict.fromkeys(range(2048), 1e6), nothing)
+        network.start(float(step), 1, dict.fromkeys(range(2048), 1e6), noop)
         until_idle(network)
     return num_activities
 
@@ -89,7 +89,7 @@ def overlapping_activities() -> int:
     network = FluidNetwork([1.25e9] * 2048)
     for step in range(50):
         for size in (1e6, 2e6, 3e6, 4e6):
-            network.start(float(step), size, range(2048), nothing)
+            network.start(float(step), size, range(2048), noop)
         until_idle(network)
     return 200
 

@@ -1,9 +1,9 @@
-"""How long a plan takes: GPT-2 XL on 64 devices.
+"""Time the planner on GPT-2 XL with 64 devices.
 
     python benchmarks/plan.py
 
-Runs the command line in a process of its own, from the start of Python to the printed plan, and ends with status 1 when
-that takes longer than the bar. Real seconds; the second number is the processor time.
+Runs the command in a subprocess and prints wall and CPU time, including Python's startup. Exits with status 1 if the
+threshold is missed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""How fast predictions are: a thousand mixed ones, and a sweep over two hundred points.
+"""Time 1,000 varied predictions and a 200-point sweep.
 
     python benchmarks/predictions.py
 
-Prints one line per case with its bar and ends with status 1 when a bar is missed. Models are traced before the clock
-starts, and told apart: that is done once per process. Real seconds; the second number is the processor time of that,
-which other work on the machine disturbs less.
+Prints wall and CPU time per case and exits with status 1 if a threshold is missed. Model tracing happens once per
+process and is reported separately.
 """
 
 from __future__ import annotations
@@ -42,8 +41,8 @@ STRATEGIES = (
 SWEPT = ("synchronous", "parameter_server:servers=4", "dear")
 
 
-def questions() -> Iterator[RunSpec]:
-    """Models, clusters, numbers of workers and strategies, every combination with a batch and a wire of its own."""
+def run_specs() -> Iterator[RunSpec]:
+    """Combine models, clusters, worker counts and strategies, each with a distinct batch size and link."""
     cells = product(STRATEGIES, RANKS, CLUSTERS, WORKLOADS)
     for number, (strategy, ranks, cluster, workload) in enumerate(cycle(cells)):
         rate = 1e8 * (1 + number % 97)
@@ -56,12 +55,12 @@ def questions() -> Iterator[RunSpec]:
         )
 
 
-def thousand() -> None:
+def run_predictions() -> None:
     for question in asked:
         predict(question)
 
 
-def two_hundred() -> None:
+def run_large_sweep() -> None:
     base = [
         RunSpec(
             workload=get_workload("vgg16"),
@@ -91,13 +90,13 @@ if __name__ == "__main__":
         begin = time.perf_counter()
         get_workload(model)
         print(f"tracing {model:52} {time.perf_counter() - begin:8.2f} s")
-    asked = list(islice(questions(), PREDICTIONS))
+    asked = list(islice(run_specs(), PREDICTIONS))
     met = [
         timed(
             f"{PREDICTIONS} predictions, {len(STRATEGIES)} methods, up to {max(RANKS)} workers",
             PREDICTIONS_BAR,
-            thousand,
+            run_predictions,
         ),
-        timed(f"sweep of {POINTS} points, {len(SWEPT)} methods, up to 1024 workers", SWEEP_BAR, two_hundred),
+        timed(f"sweep of {POINTS} points, {len(SWEPT)} methods, up to 1024 workers", SWEEP_BAR, run_large_sweep),
     ]
     sys.exit(0 if all(met) else 1)

@@ -1,4 +1,4 @@
-"""The profile of B200 that is shipped, made of what the SimuMax project measured: nothing is measured here.
+"""Build the bundled B200 profile from the SimuMax project's measurements.
 
     git clone https://github.com/MooreThreads/SimuMax
     python benchmarks/profile_b200.py SimuMax/configs/system/b200_bf16_ceperm.json
@@ -9,7 +9,7 @@ It writes geartrain/perf/compute/profiles/b200.json.
     at other shapes        the median of these shares
     other kernels          bytes / memory rate + LATENCY, which that file counts for each
 
-Source: SimuMax (Moore Threads), release 1.2, May 2026: bf16 on one B200, products of Transformer Engine. Figures alone
+Source: SimuMax (Moore Threads), release 1.2, May 2026: bf16 on one B200, matmuls of Transformer Engine. Figures alone
 were taken over.
 """
 
@@ -37,7 +37,7 @@ _PLACES = {"TN": "aten.linear.default", "NN": "aten.mm.default", "NT": "aten.mm.
 
 def main(path: str) -> None:
     system = json.loads(Path(path).read_text(encoding="utf-8"))["accelerator"]
-    entries = dict([*_products(system["op"]["matmul"]), *_attention(system["op"])])
+    entries = dict([*_matmuls(system["op"]["matmul"]), *_attention(system["op"])])
     memory = system["bandwidth"]["default"]
     rate, latency = memory["gbps"] * 1e9 * memory["efficient_factor"], memory["latency_us"] * 1e-6
     curve = TimeCurve(tuple((size, latency + size / rate) for size in SIZES))
@@ -67,7 +67,7 @@ def main(path: str) -> None:
     print(file)
 
 
-def _products(op: Mapping[str, Any]) -> Iterator[tuple[OpSignature, TimingEntry]]:
+def _matmuls(op: Mapping[str, Any]) -> Iterator[tuple[OpSignature, TimingEntry]]:
     peak = op["tflops"] * 1e12
     for text, share in op["accurate_efficient_factor"].items():
         given = dict(part.split("=") for part in text.split(", "))
@@ -103,7 +103,7 @@ def _fit(entries: Mapping[OpSignature, TimingEntry], *names: str) -> MatmulFit:
 
 
 def _with_short_rows(text: str) -> str:
-    """The same with one line for each entry of the table."""
+    """Reformat the profile with one table entry per line."""
     data = json.loads(text)
     rows = data["table"].pop("entries")
     head = json.dumps(data, indent=1)

@@ -1,4 +1,4 @@
-"""The profiles that are shipped, made of constants that others measured: nothing is measured here.
+"""Build the bundled device profiles from published measurements.
 
     python benchmarks/profiles.py             writes geartrain/perf/compute/profiles/*.json
 
@@ -9,7 +9,7 @@
     each of them     FIXED more; and HOST seconds of the host before it
 
 SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples
-(geartrain/analysis/studies/universal-perf.toml holds them against other batches, devices and models), HOST on the
+(geartrain/analysis/studies/universal-perf.toml checks them against other batches, devices and models), HOST on the
 recommendation model of `geartrain.analysis.studies.dlrm`.
 
 Source: peaks, caches and steps measured by the code of Lin and others (2024, arXiv 2404.12674), as they stand in
@@ -42,7 +42,7 @@ THEIRS = "the code of Lin and others (arXiv 2404.12674)"
 
 @dataclass(frozen=True, kw_only=True)
 class Rates:
-    """FLOP and bytes per second, and bytes of the last cache; its size is not known of every device."""
+    """FLOP/s, bytes/s and, where known, the size of the last-level cache in bytes."""
 
     sheet: str
     peak: float

@@ -1,11 +1,9 @@
-"""How fast a workload's shape runs on many ranks: one recorded walk, replayed; each checked against its closed form.
+"""Time the replay of a recorded step on many ranks, and check it against the analytical model.
 
     python benchmarks/shapes_depth.py
 
-Prints one line per case with its bar and ends with status 1 when a bar is missed, or when the time of a step is more
-than 1 % off the closed form where that is exact. Each case runs in a process of its own, so that peak memory is its
-own. Real seconds include everything from an imported package to a finished record; the second number is the processor
-time of that, which other work on the machine disturbs less.
+Prints wall and CPU time per case, excluding imports. Exits with status 1 if a threshold is missed or the step time
+differs by more than 1% from an exact analytical model. Each case runs in a separate process to isolate its peak memory.
 """
 
 from __future__ import annotations
@@ -34,8 +32,8 @@ class Case:
     """ResNet-50, 32 samples per worker, on ethernet-100g.
 
     Attributes:
-        bar: real seconds that it may take; None reports only.
-        exact: whether the closed form leaves nothing out.
+        bar: wall-time limit in seconds; None reports only.
+        exact: whether the analytical model leaves nothing out.
         recorded: False walks through the layers on every rank, to compare with.
     """
 
@@ -66,7 +64,7 @@ CASES = [
 
 
 def run(case: Case) -> bool:
-    """Run it, print its line; whether it is good."""
+    """Run a case, print its result and return whether it passed."""
     cluster, strategy, workload = load_cluster("ethernet-100g"), parse(case.strategy), get_workload("resnet50")
     services = strategy.roles(case.ranks).services
     batch = SAMPLES * case.ranks

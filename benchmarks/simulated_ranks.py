@@ -1,9 +1,9 @@
-"""How fast simulated ranks run: network model, charging and logs on, by public `torch.distributed`, results checked.
+"""Time simulated ranks that call `torch.distributed`, with the network model, compute costs and logs on.
 
     python benchmarks/simulated_ranks.py
 
-Prints one line per case with its bar and ends with status 1 when a bar is missed. Each case runs in a process of its
-own, so that peak memory is its own; the runs of the last one are compared: same histories.
+Prints one line per case and exits with status 1 if a threshold is missed. Each case runs in a separate process to
+isolate its peak memory. The last case also checks that repeated runs are identical.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from geartrain.training.core.context import Context
 
 
 def all_reduces(ctx: Context, count: int) -> None:
-    """`count` all-reduces of 4 kB: the first sums the ranks, the others average what is equal by then."""
+    """Run `count` all-reduces of 4 kB: a sum of the ranks, then averages of the result."""
     tensor = torch.full((1024,), float(ctx.rank))
     dist.all_reduce(tensor)
     for _ in range(count - 1):
@@ -79,7 +79,7 @@ def case(name: str, repeats: int) -> bool:
     ranks, _, bar, memory_bar = CASES[name]
     seconds, first = [], None
     for _ in range(repeats):
-        gc.collect()  # what the run before has left is not this one's
+        gc.collect()  # exclude the previous run's garbage
         record, taken = run(name)
         seconds.append(taken)
         if ranks == 64:

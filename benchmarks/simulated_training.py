@@ -1,11 +1,10 @@
-"""What simulated training costs beside the plain loops of its ranks, in one run.
+"""Measure the overhead of simulated training over plain training loops.
 
     python benchmarks/simulated_training.py [--workers 8] [--steps 60] [--turns 5]
 
-Both train `digits` with the same batches per worker. The plain loops are PyTorch alone, one rank after another. Ranks
-of a strategy are threads and use one core; those of a script are processes, tried on one core and on all. Start-up is
-left out. Printed is the median over the turns of simulated / plain, in seconds of the processor and of the wall clock.
-The bar, 1.3, is for the wall clock.
+Both train `digits` with the same local batches. The plain PyTorch loops run one rank after another. Strategy ranks are
+threads on one core; script ranks are processes, timed on one core and on all. Prints the median ratio of simulated to
+plain CPU and wall time, excluding startup. The threshold is 1.3 for wall time.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ for _ in range(int(sys.argv[1])):
 
 
 def plain(workers: int, steps: int) -> None:
-    """All ranks' loops without any exchange."""
+    """Run every rank's training loop without communication."""
     task = Digits()
     for rank in range(workers):
         model = task.model(0)
@@ -65,8 +64,8 @@ def plain(workers: int, steps: int) -> None:
             loss.item()
 
 
-def spent(run: Callable[[], object]) -> tuple[float, float]:
-    """Seconds of the processor, of this process and those that it waited for, and of the wall clock."""
+def measure_time(run: Callable[[], object]) -> tuple[float, float]:
+    """Return CPU time (including child processes) and wall time, in seconds."""
 
     def now() -> tuple[float, float]:
         used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
@@ -78,14 +77,14 @@ def spent(run: Callable[[], object]) -> tuple[float, float]:
     return after[0] - before[0], after[1] - before[1]
 
 
-def more(run: Callable[[int], object], steps: int) -> tuple[float, float]:
-    """What `steps` steps take beyond the first ones, and beyond starting."""
-    short, long = spent(lambda: run(5)), spent(lambda: run(5 + steps))
+def marginal_time(run: Callable[[int], object], steps: int) -> tuple[float, float]:
+    """Return the time of `steps` additional steps, excluding startup and warm-up."""
+    short, long = measure_time(lambda: run(5)), measure_time(lambda: run(5 + steps))
     return long[0] - short[0], long[1] - short[1]
 
 
 def cases(workers: int, script: Path) -> dict[str, tuple[Callable[[int], object], int]]:
-    """Name -> (what runs so many steps, on how many cores)."""
+    """Map each case name to (a function that runs a number of steps, its core count)."""
 
     def strategy(text: str) -> Callable[[int], object]:
         def run(steps: int) -> object:
@@ -118,8 +117,8 @@ def main() -> int:
             ratios = []
             for _ in range(options.turns):
                 os.sched_setaffinity(0, sorted(everywhere)[:cores])
-                simulated = more(run, options.steps)
-                loops = more(lambda steps: plain(options.workers, steps), options.steps)
+                simulated = marginal_time(run, options.steps)
+                loops = marginal_time(lambda steps: plain(options.workers, steps), options.steps)
                 ratios.append([one / other for one, other in zip(simulated, loops, strict=True)])
                 os.sched_setaffinity(0, everywhere)
             processor, wall = (statistics.median(column) for column in zip(*ratios, strict=True))

@@ -1,11 +1,10 @@
-"""Simulated against real step time on this machine: two workers, one core each, taking turns.
+"""Compare simulated and real step times in alternating runs of two workers, one per core.
 
     python benchmarks/simulated_vs_real.py [--tasks characters,digits] [--pairs 5] [--steps 20]
 
-Nothing is fitted to the runs that are predicted. Measured beforehand, anew for each pair, with both cores loaded (two
-processes at once, as two ranks are): a table of what operations take, how much the time of a step varies (jitter), and
-two all-reduces, small and large, for latency and rate of the loopback wire. The bar, 15 % on the median pair, is for
-`characters` (over 50 ms of compute per step); `digits`, whose steps take a few milliseconds, is reported without one.
+The predicted runs are not used for fitting. Before each pair of runs, with both cores loaded, the script measures
+operation times, jitter, and loopback latency and bandwidth. The threshold, 15% for the median pair, applies to
+`characters` (over 50 ms per step). Steps of `digits` take a few milliseconds and are only reported.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ BAR = 0.15
 
 
 def measure(name: str, repeats: int, found: Queue[tuple[TimingTable, float]]) -> None:
-    """A table, and the standard deviation of a step relative to its mean."""
+    """Return an operation timing table and the relative standard deviation of the step time."""
     task, samples = get_task(name), BATCH[name] // 2
     table = measure_table(task, [samples], repeats)
     torch.set_num_threads(1)
@@ -56,7 +55,7 @@ def measure(name: str, repeats: int, found: Queue[tuple[TimingTable, float]]) ->
 
 
 def loaded_device(name: str, repeats: int) -> tuple[TimingTable, float]:
-    """Table and jitter, measured while the other core measures the same."""
+    """Measure the timing table and jitter while the other core runs the same load."""
     spawn = multiprocessing.get_context("spawn")
     found: Queue[tuple[TimingTable, float]] = spawn.Queue()
     both = [spawn.Process(target=measure, args=(name, repeats, found)) for _ in range(2)]
@@ -83,7 +82,7 @@ def all_reduces(ctx: Context) -> tuple[float, float]:
 
 
 def this_machine(jitter: float) -> Cluster:
-    """The preset `local` with the measured wire, 2 alpha + M / B, and the measured jitter."""
+    """Return the `local` preset with the measured link (2 alpha + M / B) and jitter."""
     local = load_cluster("local")
     small, large = RealEngine().run(all_reduces, local, workers=2).results[0]
     wire = LinkSpec(bandwidth=4 * 2**20 / (large - small), latency=small / 2)

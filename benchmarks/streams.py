@@ -1,12 +1,11 @@
-"""Learning from streams: how large a batch may be, and the errors of Krasulina's rule beside the authors'.
+"""Measure usable batch sizes on streaming data, and compare Krasulina's method with published errors.
 
     python benchmarks/streams.py batches        a linear regression, exact averages and neighbours, with acceleration
     python benchmarks/streams.py component      the first principal component, after 1,000 to 1,000,000 samples
 
-All through the strategy `streams` on simulated workers, with real numbers. `batches` sees as many samples with each
-batch, at the learning rate with the least error on one draw of the data; printed is the mean of three others. On a
-network on which an exchange takes longer, the smallest batch that loses no data is larger: the last column says how
-long it may take where 100,000 samples arrive in a second.
+Everything trains with the `streams` strategy on simulated workers. `batches` uses the same number of samples for each
+batch size, tunes the learning rate on one draw of the data and prints the mean of three others. Slower networks need
+larger batches to avoid dropping data: the last column is the longest allowed exchange at 100,000 samples/s.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ PUBLISHED = (
 
 
 def errors(text: str, task: Task, batch: int, steps: int, workers: int, every: int = 0) -> dict[int, float]:
-    """Samples seen -> error of the model; after the last step alone, or every so many."""
+    """Map the number of samples seen to the model's error, periodically or after the last step only."""
     targets = StoppingTargets(evaluate_every=every)
     main = Trainer(strategy=parse(text), task=task, steps=steps, batch=batch, targets=targets)
     result = SimulatedEngine().run(main, CLUSTER, workers=workers).results[0]
@@ -51,7 +50,7 @@ def errors(text: str, task: Task, batch: int, steps: int, workers: int, every: i
 
 
 def batches() -> None:
-    """The least error of each method with each batch."""
+    """Report the lowest error for each strategy and batch size."""
     print(f"| batch | {' | '.join(f'`{text}`' for text in METHODS)} | exchange |")
     print(f"|---:|{'---:|' * len(METHODS)}---:|", flush=True)
     for batch in (128, 512, 2048):
@@ -71,7 +70,7 @@ def _mean(text: str, rate: float, batch: int, draws: Iterable[int]) -> float:
 
 
 def component(draws: int) -> None:
-    """Beside each published error the one found here."""
+    """Report each published error next to the reproduced one."""
     print("| batch | c | 1e3 | 1e4 | 1e5 | 1e6 |\n|---:|---:|---:|---:|---:|---:|", flush=True)
     for batch, c, published in PUBLISHED:
         runs = []

@@ -1,4 +1,4 @@
-"""Draw the figures of the pages on studies, from the functions that `geartrain validate` predicts with.
+"""Draw the figures in docs/studies with the prediction functions of `geartrain validate`.
 
     python benchmarks/studies.py
 
@@ -29,20 +29,22 @@ Lines = list[tuple[str, Points]]
 
 
 def published(paper: str, function: str) -> Iterator[PublishedFigure]:
-    """The figures of a paper that a function predicts."""
+    """Return the paper's published values that a function predicts."""
     for one in load_figures(ROOT / "geartrain" / "analysis" / "studies" / f"{paper}.toml").figure:
         if one.predict.endswith(f":{function}"):
             yield one
 
 
-def drawn(title: str, lines: Lines, x: ChartAxis, y: str, *, read: Sequence[int] = (), log: bool | None = None) -> str:
-    """A plot with its title and its legend as an SVG of its own.
+def render_plot(
+    title: str, lines: Lines, x: ChartAxis, y: str, *, read: Sequence[int] = (), log: bool | None = None
+) -> str:
+    """Render a plot with its title and legend as a standalone SVG.
 
     Args:
         lines: name and points of each.
-        y: title of the upward axis.
-        read: which lines are no predictions; dashed.
-        log: of the upward axis; None: where values are far apart.
+        y: title of the y axis.
+        read: which lines are published values; dashed.
+        log: whether the y axis is logarithmic; None: where values are far apart.
     """
     series = [
         LineSeries(name=name, points=points, color=index, dash=1 if index in read else 0)
@@ -61,7 +63,7 @@ def devices(counts: Sequence[int]) -> ChartAxis:
 
 
 def _relative(one: TrainingHardware, **layout: object) -> Points:
-    """Throughput per device over that of 128 sharded over all."""
+    """Return per-device throughput relative to full sharding on 128 devices."""
 
     def time(ranks: int, **changed: object) -> float:
         return sharded_step(SIZES["7b"], one, ShardedLayout(ranks=ranks, **changed), batch=2 * ranks).time  # type: ignore[arg-type]
@@ -76,7 +78,7 @@ def weak_scaling() -> str:
         ("sharded within nodes, copies between them", _relative(h100, shards="node")),
         ("published: 37.22 % less on 2,048 than on 128", [(128.0, 1.0), (2048.0, 1 - 0.3722)]),
     ]
-    return drawn("7B on H100, weak scaling", lines, devices(RANKS), "throughput per device, 128 = 1", read=[2])
+    return render_plot("7B on H100, weak scaling", lines, devices(RANKS), "throughput per device, 128 = 1", read=[2])
 
 
 def tensor_degrees() -> str:
@@ -84,7 +86,7 @@ def tensor_degrees() -> str:
         (f"degree {degree}", [(n, llm_scaling.tp_speedup(tp=degree, ranks=n)) for n in RANKS if n >= degree])
         for degree in (1, 2, 4, 8, 16)
     ]
-    return drawn("Tensor parallelism on H100", lines, devices(RANKS), "gain over sharding alone")
+    return render_plot("Tensor parallelism on H100", lines, devices(RANKS), "gain over sharding alone")
 
 
 def generations() -> str:
@@ -93,7 +95,7 @@ def generations() -> str:
         one = llm_scaling.fitted_hardware(name)
         steps = [(n, sharded_step(SIZES["7b"], one, ShardedLayout(ranks=n), batch=2 * n)) for n in RANKS]
         lines.append((name.upper(), [(n, 100 * step.mfu) for n, step in steps]))
-    return drawn("7B sharded over all, three generations", lines, devices(RANKS), "MFU (%)", log=False)
+    return render_plot("7B sharded over all, three generations", lines, devices(RANKS), "MFU (%)", log=False)
 
 
 def exposed_by_size() -> str:
@@ -102,7 +104,7 @@ def exposed_by_size() -> str:
     for name, model in SIZES.items():
         steps = [(n, sharded_step(model, one, ShardedLayout(ranks=n), batch=2 * n)) for n in RANKS]
         lines.append((name.upper(), [(n, 100 * step.exposed / step.time) for n, step in steps]))
-    return drawn(
+    return render_plot(
         "Sizes of models on H100, sharded over all", lines, devices(RANKS), "exposed (% of the step)", log=False
     )
 
@@ -110,7 +112,7 @@ def exposed_by_size() -> str:
 def strong_scaling() -> str:
     ranks = [16, 32, 64, 128, 256]
     lines: Lines = [("predicted", [(n, 100 * llm_scaling.strong_mfu(ranks=n)) for n in ranks])]
-    return drawn("7B, 32 sequences in all, best layout, H100", lines, devices(ranks), "MFU (%)", log=False)
+    return render_plot("7B, 32 sequences in all, best layout, H100", lines, devices(ranks), "MFU (%)", log=False)
 
 
 def all_reduces() -> str:
@@ -121,7 +123,7 @@ def all_reduces() -> str:
         lines.append((f"{nodes} nodes, predicted", found))
         lines.append((f"{nodes} nodes, read", [(one.args["size"] / 2**20, one.published / 1e9) for one in mine]))
     across = ChartAxis(title="size (MiB)", log=True, zero=False, ticks=(1, 16, 64, 256, 1024))
-    return drawn("All-reduce on nodes of 8 H100", lines, across, "bus bandwidth (GB/s)", read=[1, 3, 5])
+    return render_plot("All-reduce on nodes of 8 H100", lines, across, "bus bandwidth (GB/s)", read=[1, 3, 5])
 
 
 # leading-edge
@@ -134,7 +136,7 @@ def bandwidths() -> str:
         (name, [(n, interconnects.bus_bandwidth(machine_name=name, ranks=n, reached=0.85) / 1e9) for n in counts])
         for name, counts in _COUNTS.items()
     ]
-    return drawn("All-reduce of 1 GB, by rings of links", lines, devices((2, 4, 8, 16)), "bus bandwidth (GB/s)")
+    return render_plot("All-reduce of 1 GB, by rings of links", lines, devices((2, 4, 8, 16)), "bus bandwidth (GB/s)")
 
 
 def efficiencies(workload: str, title: str) -> str:
@@ -143,7 +145,7 @@ def efficiencies(workload: str, title: str) -> str:
         return [(n, 100 * interconnects.efficiency(ranks=n, **given)) for n in counts]  # type: ignore[arg-type]
 
     lines = [(name, found(name, counts)) for name, counts in _COUNTS.items()]
-    return drawn(f"{title}, 64 samples a device", lines, devices((2, 4, 8, 16)), "efficiency (%)", log=False)
+    return render_plot(f"{title}, 64 samples a device", lines, devices((2, 4, 8, 16)), "efficiency (%)", log=False)
 
 
 # large-scale-archs
@@ -158,7 +160,7 @@ def lemma_1() -> str:
     lines.append(
         ("20 %, simulated", [(n, 100 * servers.efficiency(devices=n, overhead=0.2)) for n in counts if n <= 16])
     )
-    return drawn(
+    return render_plot(
         "Lemma 1: what does not shrink with devices", lines, devices(counts), "efficiency (%)", read=[4], log=False
     )
 
@@ -172,7 +174,7 @@ def lemma_2() -> str:
         lines.append((f"{title}, lemma", [(n, lemmas.round_time(size, servers=n, **given)) for n in counts]))  # type: ignore[arg-type]
         found = [(float(n), servers.round_time(workload=workload, servers=n, **given)) for n in counts]  # type: ignore[arg-type]
         lines.append((f"{title}, simulated", found))
-    return drawn(
+    return render_plot(
         "Lemma 2: a round of 1 s of computing, 10 Gbit/s",
         lines,
         ChartAxis(title="servers", zero=False, ticks=range(1, 9)),
@@ -192,7 +194,7 @@ def convolution_batches() -> str:
         ("algorithms chosen within the memory left", [(batch, batch / best.seconds) for batch, best in found]),
         ("no workspaces", [(batch, batch / seconds) for batch, seconds in plain]),
     ]
-    return drawn(
+    return render_plot(
         "VGG-16, convolutions forward, 12 GiB", lines, ChartAxis(title="batch"), "samples per second", read=[1]
     )
 
@@ -208,7 +210,7 @@ def kernels_alone() -> str:
         lines.append((f"{name}, published", [(one.args["samples"], -100 * one.published) for one in figures]))
     across = ChartAxis(title="batch", log=True, zero=False, ticks=(512, 1024, 2048, 4096))
     title = "What a sum of kernels leaves out of a step, V100"
-    return drawn(title, lines, across, "% of the step", read=[1, 3], log=False)
+    return render_plot(title, lines, across, "% of the step", read=[1, 3], log=False)
 
 
 def resnet50() -> str:
@@ -218,7 +220,7 @@ def resnet50() -> str:
         mine = [one for one in figures if one.args["device"] == device]
         lines.append((f"{device}, predicted", [(one.args["batch"], 1e3 * one.predicted()) for one in mine]))
         lines.append((f"{device}, measured", [(one.args["batch"], 1e3 * one.published) for one in mine]))
-    return drawn(
+    return render_plot(
         "ResNet-50, a step", lines, ChartAxis(title="batch", ticks=(16, 32, 64)), "milliseconds", read=[1, 3, 5]
     )
 

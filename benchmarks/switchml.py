@@ -1,11 +1,10 @@
-"""Sums through an emulated switch against rings, ours and gloo's, on the same wires with the same packets.
+"""Compare all-reduce through an emulated switch with geartrain's and gloo's rings on identical links.
 
     python benchmarks/switchml.py [MBIT/S ...]            100 and 400 unless given
 
-A star of `WORKERS` nodes, tensors of `SIZE` bytes, an mtu of 1500 and of 9000. Prints, for each way, the best of
-`TRIES` turns (of each, the worker that took longest) and their median; then by what factor the switch beats our ring,
-and which share that is of 2 (n - 1) / n, what the bytes allow. A busy host slows everything down, and what computes
-most first: look at the share of its cores in use. Needs the right to make network namespaces.
+Uses a star of `WORKERS` nodes, tensors of `SIZE` bytes and MTUs of 1500 and 9000. Prints the best and median of `TRIES`
+repeats (slowest worker), and the switch's speedup over our ring relative to the ideal 2 (n - 1) / n. A busy host
+penalizes compute-heavy implementations, so check the printed load. Requires permission to create network namespaces.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ Way = Literal["switch", "ring", "gloo"]
 
 
 @dataclass(frozen=True)
-class Sums:
-    """Seconds of sums, one way; the first one, in which buffers and connections grow, is left out.
+class AllReduceTimer:
+    """Times one all-reduce implementation, excluding one warm-up call.
 
     Args:
-        way: how.
-        strategy: says what packets are like.
+        way: the implementation to time.
+        strategy: provides the packet format.
     """
 
     way: Way
@@ -79,7 +78,7 @@ def cluster(rate: float, mtu: int) -> Cluster:
 
 
 def slowest(record: RunRecord) -> list[float]:
-    """Of each turn, the time of the worker that took longest."""
+    """Return the slowest worker's time for each repeat."""
     return [max(times) for times in zip(*(took for took, _ in record.results[:WORKERS]), strict=True)]
 
 
@@ -90,7 +89,7 @@ def compare(rate: float, mtu: int) -> None:
     assert isinstance(planned, SwitchML)
     best: dict[Way, float] = {}
     for way in ("switch", "ring", "gloo"):
-        record = EmulatedEngine().run(Sums(way, planned), on, workers=WORKERS, services=SWITCH)
+        record = EmulatedEngine().run(AllReduceTimer(way, planned), on, workers=WORKERS, services=SWITCH)
         took, allowed = (
             slowest(record),
             SIZE / on.topology.link.goodput * (1 if way == "switch" else gain_over_ring(WORKERS)),

@@ -1,8 +1,8 @@
-"""`synchronous` against PyTorch's DDP on gloo: same model, data and bucket size, taking turns in one run.
+"""Compare `synchronous` with PyTorch's DDP on gloo, using the same model, data and bucket size.
 
     python benchmarks/synchronous_vs_ddp.py [--workers 2] [--steps 30] [--turns 8]
 
-Prints the median time per step of each, the ratio of every pair of turns and its median; the bar is 1.05. Both end with
+Prints both median step times, the ratio of every pair of rounds and its median; the limit is 1.05. Both end with
 the same weights, which is checked. Memory: one extra copy of the gradients at most (the flat buckets), also checked.
 """
 
@@ -55,11 +55,11 @@ class Mlp(Task):
         return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return Fixed(rank, num_workers)
+        return FixedBatches(rank, num_workers)
 
 
-class Fixed:
-    """The same samples at every step: data costs nothing here."""
+class FixedBatches:
+    """Returns the same batch at every step, to exclude data loading from the timing."""
 
     def __init__(self, rank: int, num_workers: int) -> None:
         generator = torch.Generator().manual_seed(rank)
@@ -80,18 +80,18 @@ class Fixed:
 
 
 @dataclass(frozen=True)
-class Turns:
-    """What each rank runs."""
+class AlternatingTimer:
+    """Per-rank program that times the two implementations alternately."""
 
     steps: int
     turns: int
 
     def __call__(self, ctx: Context) -> tuple[list[float], list[float]]:
         torch.manual_seed(0)
-        task, batches = Mlp(), Fixed(ctx.rank, ctx.num_workers)
+        task, batches = Mlp(), FixedBatches(ctx.rank, ctx.num_workers)
         worker = Synchronous(bucket_size=BUCKET).bind(ctx, task)
         assert isinstance(ctx.workers, RecordingGroup)
-        plain = ctx.workers.inner  # DDP runs on gloo itself, where nothing is recorded
+        plain = ctx.workers.inner  # DDP uses gloo directly, without tracing
         add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ddp = nn.parallel.DistributedDataParallel(
             task.model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
@@ -109,7 +109,7 @@ class Turns:
             return loss.item()
 
         seconds: tuple[list[float], list[float]] = ([], [])
-        for turn in range(-1, self.turns):  # the first turn of both only warms up
+        for turn in range(-1, self.turns):  # the first round is warm-up
             for kept, step in zip(seconds, (ours, theirs), strict=True):
                 plain.barrier().wait()
                 began = time.perf_counter()
@@ -133,7 +133,9 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--turns", type=int, default=8)
     options = parser.parse_args()
-    record = RealEngine().run(Turns(options.steps, options.turns), load_cluster("local"), workers=options.workers)
+    record = RealEngine().run(
+        AlternatingTimer(options.steps, options.turns), load_cluster("local"), workers=options.workers
+    )
     ours, theirs = record.results[0]
     ratios = [a / b for a, b in zip(ours, theirs, strict=True)]
     print(f"synchronous {statistics.median(ours) * 1e3:.2f} ms, DDP {statistics.median(theirs) * 1e3:.2f} ms per step")

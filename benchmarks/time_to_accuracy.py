@@ -1,10 +1,10 @@
-"""Loss against virtual time, one line per method: which way of training is best on which network.
+"""Plot loss against virtual time for each strategy on several networks.
 
     python benchmarks/time_to_accuracy.py [--out runs/time-to-accuracy] [--only digits,8] [--jobs 2]
 
-Trains `digits` and `characters` with 8 and 16 workers on networks of 100 Mbit/s, 1 Gbit/s and 10 Gbit/s, under the
-virtual clock, by `geartrain compare`: real numerics, the same data for all, seed 0. What is done is not done again; the
-same command goes on after Ctrl-C. Then draws the pictures and prints when each method first reached the target.
+Simulates `digits` and `characters` with `geartrain compare` on 8 and 16 workers at 100 Mbit/s, 1 Gbit/s and 10 Gbit/s,
+with identical data and seed 0. Finished runs are reused, so the command resumes after Ctrl-C. Then draws the plots and
+prints each strategy's time to target.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ kind = "star"
 link = {{ bandwidth = "{rate}", latency = "50 us", mtu = "1500 B" }}
 """
 
-STRATEGIES = {  # as on the command line -> family
+STRATEGIES = {  # strategy spec -> family
     "synchronous": "in step",
     "dear": "in step",
     "adascale": "in step",
@@ -64,12 +64,12 @@ STRATEGIES = {  # as on the command line -> family
     "switchml": "in the network",
     "gear": "parts of the model",
 }
-FAMILIES = {str(parse(text)): family for text, family in STRATEGIES.items()}  # as runs call them
-TASKS = {"digits": (600, 64, 0.3), "characters": (200, 32, 2.9)}  # -> steps at most, global batch, loss to reach
+FAMILIES = {str(parse(text)): family for text, family in STRATEGIES.items()}  # names as recorded in runs
+TASKS = {"digits": (600, 64, 0.3), "characters": (200, 32, 2.9)}  # -> max steps, global batch, target loss
 
 
 def command(task: str, workers: int, out: Path, jobs: int) -> list[str]:
-    """The comparison of one task with one number of workers, on all networks."""
+    """Build the command that compares the strategies on all networks, for one task and worker count."""
     steps, batch, target = TASKS[task]
     folder = out / f"{task}-{workers}"
     if (folder / "grid.json").exists():
@@ -87,7 +87,7 @@ def command(task: str, workers: int, out: Path, jobs: int) -> list[str]:
 
 
 def cluster(out: Path, rate: str) -> Path:
-    """The file of the machines on one network."""
+    """Return the cluster file for one network."""
     name = rate.replace(" ", "").replace("/s", "").lower()
     path = out / f"workstations-{name}.toml"
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -96,7 +96,7 @@ def cluster(out: Path, rate: str) -> Path:
 
 
 def smooth(run: SavedRun) -> list[tuple[float, float]]:
-    """(seconds, loss): the mean of the last steps, which is what `compare` holds against the target."""
+    """Return (seconds, loss) with the moving average that `compare` checks against the target."""
     ends = range(LOSS_SMOOTHING_STEPS, len(run.curve) + 1)
     return [
         (run.curve[end - 1].time, statistics.fmean(point.loss for point in run.curve[end - LOSS_SMOOTHING_STEPS : end]))
@@ -104,9 +104,11 @@ def smooth(run: SavedRun) -> list[tuple[float, float]]:
     ]
 
 
-def picture(runs: Sequence[SavedRun], title: str, target: float, width: float = 800, height: float = 420) -> str:
-    """Loss against virtual time, both logarithmic, down to the target; who got there first is on top of the list."""
-    lines = {run.strategy: until(smooth(run), target) for run in runs if len(run.curve) >= LOSS_SMOOTHING_STEPS}
+def plot_losses(runs: Sequence[SavedRun], title: str, target: float, width: float = 800, height: float = 420) -> str:
+    """Plot loss against virtual time on log axes, with the legend ordered by time to target."""
+    lines = {
+        run.strategy: truncate_at_target(smooth(run), target) for run in runs if len(run.curve) >= LOSS_SMOOTHING_STEPS
+    }
     families = list(dict.fromkeys(FAMILIES.values()))
     series = []
     for name in sorted(lines, key=lambda name: (lines[name][-1][1] > target, lines[name][-1][0])):
@@ -122,8 +124,8 @@ def picture(runs: Sequence[SavedRun], title: str, target: float, width: float = 
     return render_svg(chart)
 
 
-def until(points: Sequence[tuple[float, float]], target: float) -> list[tuple[float, float]]:
-    """A curve up to where it is at the target first, and no further."""
+def truncate_at_target(points: Sequence[tuple[float, float]], target: float) -> list[tuple[float, float]]:
+    """Truncate a curve where it first reaches the target."""
     found: list[tuple[float, float]] = []
     for time, loss in points:
         found.append((time, max(loss, target)))
@@ -148,12 +150,12 @@ def main() -> int:
         code = subprocess.run([sys.executable, "-m", "geartrain", *words]).returncode
         if code < 0 or code == 130:
             return 130
-        tell(given.out / f"{task}-{workers}", task, workers, given.pictures)
+        report_results(given.out / f"{task}-{workers}", task, workers, given.pictures)
     return 0
 
 
-def tell(folder: Path, task: str, workers: int, pictures: Path) -> None:
-    """A picture for each network, and the times to the target as a table."""
+def report_results(folder: Path, task: str, workers: int, pictures: Path) -> None:
+    """Write a plot for each network and a table of times to target."""
     runs = [run for run in read_runs([folder]) if run.curve]
     target = TASKS[task][2]
     print(f"\n{task}, {workers} workers: seconds until the loss is {target}\n")
@@ -165,7 +167,7 @@ def tell(folder: Path, task: str, workers: int, pictures: Path) -> None:
         times[rate] = {run.strategy: run.time_to_target for run in here}
         if here:
             title = f"{task}, {workers} workers, {rate}"
-            drawn = picture(here, title, target)
+            drawn = plot_losses(here, title, target)
             (pictures / f"time-{task}-{workers}-{name.removeprefix('workstations-')}.svg").write_text(drawn + "\n")
     for strategy in FAMILIES:
         cells = [times[rate].get(strategy) for rate in RATES]

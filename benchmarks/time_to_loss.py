@@ -1,4 +1,4 @@
-"""Methods against tuned baselines: virtual time until something useful is learned.
+"""Compare strategies with tuned baselines by virtual time to a target loss.
 
     python benchmarks/time_to_loss.py daso            machines of two devices, joined by 1 Gbit/s; digits
     python benchmarks/time_to_loss.py dreamddp        four sites, joined by 100 Mbit/s; a small GPT-2 on source text
@@ -6,10 +6,9 @@
     python benchmarks/time_to_loss.py dpsgd_hybrid    2 machines of 4 cores, joined by 100 Mbit/s; digits
     python benchmarks/time_to_loss.py machine         steps of ResNet-50 on the machine of DASO's authors; no learning
 
-Numbers are real, time is that of a simulated cluster. A method's learning rate is doubled, or halved, as long as that
-gets it to the target sooner with seed 0; with the best one it then runs on three other seeds. Printed are, for each
-method, the rate, the mean seconds to the target with the least and the most, the mean steps to it, and the mean quality
-of the model at the end, after as many steps for all. Single runs are told on the standard error.
+Trains on real data in a simulated cluster. Each learning rate is tuned by doubling or halving on seed 0, then evaluated
+on three other seeds. Prints the learning rate, time to target (mean, min, max), mean steps to target and mean final
+metric after a fixed number of steps. Individual runs are logged to stderr.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ CORE = {
 
 
 def machines(devices: int, rate: str, latency: str, **more: Any) -> Cluster:
-    """Machines of so many cores on fast links, joined by one slow wire each."""
+    """Return a cluster with fast intra-node links and one slow link per node."""
     topology = {
         "kind": "star",
         "link": {"bandwidth": rate, "latency": latency},
@@ -63,8 +62,8 @@ def machines(devices: int, rate: str, latency: str, **more: Any) -> Cluster:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DigitsAt(Digits):
-    """Digits with a learning rate of its own."""
+class DigitsWithLR(Digits):
+    """The digits task with a configurable learning rate."""
 
     rate: float = 0.05
     momentum: float = 0.9
@@ -74,7 +73,7 @@ class DigitsAt(Digits):
 
 
 class SmallCharacters(Characters):
-    """The next byte of source text, by a GPT-2 of width 64 with 2 blocks."""
+    """Next-byte prediction on source code, with a two-layer GPT-2 of hidden size 64."""
 
     def __init__(self, rate: float) -> None:
         self.rate = rate
@@ -100,10 +99,10 @@ class SmallCharacters(Characters):
 
 @dataclass(frozen=True)
 class Comparison:
-    """What is compared, and on what."""
+    """The strategies to compare and their training setup."""
 
     make: Any  # learning rate -> task
-    rate: float  # the first that is tried
+    rate: float  # initial value of the search
     cluster: Cluster
     workers: int
     batch: int
@@ -114,7 +113,7 @@ class Comparison:
 
 COMPARISONS = {
     "daso": Comparison(
-        make=lambda rate: DigitsAt(rate=rate),
+        make=lambda rate: DigitsWithLR(rate=rate),
         rate=0.1,
         cluster=machines(2, "1 Gbit/s", "50 us"),
         workers=4,
@@ -134,7 +133,7 @@ COMPARISONS = {
         methods=("synchronous", "local_sgd:period=5", "dreamddp:period=5"),
     ),
     "pbox": Comparison(
-        make=lambda rate: DigitsAt(rate=rate),
+        make=lambda rate: DigitsWithLR(rate=rate),
         rate=0.1,
         cluster=machines(1, "1 Gbit/s", "50 us", overrides={"links": [{"node": 8, "bandwidth": "10 Gbit/s"}]}),
         workers=8,
@@ -149,7 +148,7 @@ COMPARISONS = {
         ),
     ),
     "dpsgd_hybrid": Comparison(
-        make=lambda rate: DigitsAt(rate=rate, momentum=0.0),
+        make=lambda rate: DigitsWithLR(rate=rate, momentum=0.0),
         rate=0.4,
         cluster=machines(4, "100 Mbit/s", "200 us"),
         workers=8,
@@ -163,9 +162,7 @@ COMPARISONS = {
 
 @dataclass(frozen=True, order=True)
 class Trial:
-    """One run: seconds and steps until the smoothed loss was at the target, the last smoothed loss, the seconds of a
-    step, and the model's first metric at the end.
-    """
+    """Result of one run: time and steps to target, final smoothed loss, step time and main metric."""
 
     seconds: float
     steps: float
@@ -217,7 +214,7 @@ def compare(given: Comparison) -> None:
 
 
 def machine() -> None:
-    """Steps of ResNet-50, 256 images each, on nodes like those of JUWELS Booster: 4 A100, 4 cards of 200 Gbit/s."""
+    """Time ResNet-50 steps of 256 images on nodes like JUWELS Booster's: 4 A100s and 4 NICs of 200 Gbit/s."""
     nodes = [{"devices_per_node": 4, "device": "a100-sxm4-40gb"}]
     for rate in ("800 Gbit/s", "25 Gbit/s", "10 Gbit/s"):
         place = resolve_cluster({"base": "v100x8-25g", "nodes": nodes, "topology": {"link": {"bandwidth": rate}}})

@@ -1,13 +1,12 @@
-"""Methods against their baselines, each at its own best learning rate: simulated, with real numbers.
+"""Compare strategies with their baselines in simulated training, each at its best learning rate.
 
     python benchmarks/tuned.py natural-gradient
     python benchmarks/tuned.py late-models
 
-A method's learning rate begins at 0.1 and is doubled, or halved, as long as that helps on seed 0; with the best one it
-then runs on three other seeds. What counts is the number of steps until the test accuracy is 95 %, looked at every five
-steps. A worker has a batch of its own, so that more workers see more samples in a step. What is learned are handwritten
-digits: with natural gradients by four hidden layers of 64 under plain SGD, with late models by a small convolutional
-network with momentum.
+Each learning rate starts at 0.1, is tuned by doubling or halving on seed 0, and is evaluated on three other seeds. The
+objective is the number of steps to 95% test accuracy on digits, checked every five steps. The batch size per worker is
+fixed. The natural-gradient study uses four hidden layers of 64 and plain SGD; the stale-model study uses a small CNN
+with momentum.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ ACCURACY, SEEDS = 0.95, (1, 2, 3)
 
 
 @dataclass(frozen=True, kw_only=True)
-class AtRate(Digits):
-    """Handwritten digits by a small convolutional network, with momentum."""
+class DigitsWithLR(Digits):
+    """A small CNN on digits, trained with momentum at a configurable learning rate."""
 
     rate: float
 
@@ -46,8 +45,8 @@ class AtRate(Digits):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LinearLayers(AtRate):
-    """By linear layers alone, as many as Kaldi's acoustic models have, and plain SGD."""
+class LinearLayers(DigitsWithLR):
+    """An MLP as deep as Kaldi's acoustic models, trained by plain SGD."""
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.SGD(params, lr=self.rate)
@@ -61,19 +60,19 @@ class LinearLayers(AtRate):
 
 @dataclass(frozen=True)
 class Study:
-    """What is compared.
+    """The strategies to compare and their training setup.
 
     Attributes:
-        rows: methods, each with its number of workers.
-        cluster: that they run on.
+        rows: strategies, each with its number of workers.
+        cluster: the simulated cluster.
         task: what is trained.
-        samples: of a worker in a step.
-        steps: at most.
+        samples: local batch size.
+        steps: step limit.
     """
 
     rows: Sequence[tuple[str, int]]
     cluster: Cluster
-    task: type[AtRate]
+    task: type[DigitsWithLR]
     samples: int
     steps: int
 
@@ -98,7 +97,7 @@ class Study:
 
 
 def best_rate(tried: Callable[[float], Any], first: float = 0.1) -> float:
-    """Doubled, or halved, as long as what is tried with it gets less."""
+    """Double or halve the learning rate while the objective decreases, and return the best one."""
     best = first
     for factor in (2.0, 0.5):
         while tried(best * factor) < tried(best):
@@ -124,7 +123,7 @@ LATE = [
 ]
 STUDIES = {
     "natural-gradient": Study(NATURAL, load_cluster("ethernet-1g"), LinearLayers, 32, 400),
-    "late-models": Study(LATE, PAIRS, AtRate, 16, 300),
+    "late-models": Study(LATE, PAIRS, DigitsWithLR, 16, 300),
 }
 
 

@@ -1,4 +1,4 @@
-"""An unchanged training loop, on several workers, by one line.
+"""Distribute an existing training loop with one call to `attach`.
 
 Runs under torchrun, on this machine with a summary, under a virtual clock, and alone:
 
@@ -7,7 +7,7 @@ Runs under torchrun, on this machine with a summary, under a virtual clock, and 
     geartrain simulate --ranks 2 --cluster ethernet-1g examples/attach.py --autocast
     python examples/attach.py
 
-What two workers print without options stands in attach.out, on every engine the same.
+attach.out has the default output for two workers, which is the same on every engine.
 """
 
 import argparse
@@ -49,7 +49,7 @@ def main() -> None:
     torch.manual_seed(0)
     for layer in model[::2]:
         layer.reset_parameters()
-    data = torch.Generator().manual_seed(1 + ctx.rank)  # each worker has samples of its own
+    data = torch.Generator().manual_seed(1 + ctx.rank)  # each worker draws different samples
 
     with geartrain.attach(
         parse(options.strategy), model, optimizer, ctx, num_microbatches=options.accumulate

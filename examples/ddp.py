@@ -1,4 +1,4 @@
-"""DistributedDataParallel on random data. Knows nothing of geartrain: `torchrun --nproc-per-node 4 examples/ddp.py`."""
+"""DistributedDataParallel on random data. Uses only PyTorch: `torchrun --nproc-per-node 4 examples/ddp.py`."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Train for real on this machine, then ask which method would be best on two networks that are not here.
+"""Train on this machine, then compare strategies on two simulated networks.
 
 Handwritten digits are trained on 4 processes. The same training then runs under a virtual clock with 8 workers, each as
 fast as one core of this machine, with five ways to exchange gradients. `make demo` runs it in about a minute.

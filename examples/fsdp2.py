@@ -1,4 +1,4 @@
-"""FSDP2 (`fully_shard`) on random data. Knows nothing of geartrain: `torchrun --nproc-per-node 4 examples/fsdp2.py`."""
+"""FSDP2 (`fully_shard`) on random data. Uses only PyTorch: `torchrun --nproc-per-node 4 examples/fsdp2.py`."""
 
 import torch
 import torch.distributed as dist

@@ -1,6 +1,6 @@
-"""A 1F1B pipeline of torch.distributed.pipelining. Knows nothing of geartrain.
+"""A 1F1B pipeline of torch.distributed.pipelining. Uses only PyTorch.
 
-Run it by `torchrun --nproc-per-node 4 examples/pipeline_1f1b.py`.
+Run it with `torchrun --nproc-per-node 4 examples/pipeline_1f1b.py`.
 """
 
 import torch

@@ -1,4 +1,4 @@
-"""How shall AlexNet be trained on eight machines with 10 Gbit/s? Find a plan, and ask what it is worth.
+"""Plan AlexNet training on eight machines with 10 Gbit/s links, and evaluate the plan.
 
 python examples/plan.py
 """

@@ -1,6 +1,6 @@
-"""Rank 1 is killed in step 12, once, and training goes on from what was saved last.
+"""Kill rank 1 once, in step 12, and resume from the latest checkpoint.
 
-Knows nothing of geartrain: `torchrun --nproc-per-node 4 --max-restarts 1 examples/restart.py /tmp/model.pt`.
+Uses only PyTorch: `torchrun --nproc-per-node 4 --max-restarts 1 examples/restart.py /tmp/model.pt`.
 """
 
 import os

@@ -1,6 +1,6 @@
-"""Tensor parallel by DeviceMesh and DTensor. Knows nothing of geartrain.
+"""Tensor parallel by DeviceMesh and DTensor. Uses only PyTorch.
 
-Run it by `torchrun --nproc-per-node 4 examples/tensor_parallel.py`.
+Run it with `torchrun --nproc-per-node 4 examples/tensor_parallel.py`.
 """
 
 import torch

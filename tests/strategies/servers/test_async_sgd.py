@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.generalisation import Part, study, train
+from benchmarks.generalisation import DigitsSubset, study, train
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.distributed.servers import async_server
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -245,14 +245,14 @@ def test_stability_boundary_matches_theory(delay):
 
 def twin_distance(delay, step, *, samples=50, updates=120, rate=0.2, seed=0):
     task = {"samples": samples, "rate": rate}
-    _, one, _ = train(delay, step, Part(**task), updates, seed)
-    _, other, _ = train(delay, step, Part(**task, twin=True), updates, seed)
+    _, one, _ = train(delay, step, DigitsSubset(**task), updates, seed)
+    _, other, _ = train(delay, step, DigitsSubset(**task, twin=True), updates, seed)
     return (one - other).norm().item()
 
 
 def test_twin_runs_agree_until_differing_sample():
-    batches = Part(samples=50).batches(0, 1, 0, 0)
-    other = Part(samples=50, twin=True).batches(0, 1, 0, 0)
+    batches = DigitsSubset(samples=50).batches(0, 1, 0, 0)
+    other = DigitsSubset(samples=50, twin=True).batches(0, 1, 0, 0)
     first = next(k for k in range(100) if not torch.equal(batches.take().inputs, other.take().inputs))
     assert first > 0
     assert twin_distance(0, "fixed", updates=first) == 0
@@ -268,7 +268,7 @@ def test_twin_runs_stay_closer_with_more_data_or_lower_lr():
 def test_high_lr_fails_with_delay_and_reduced_lr_recovers():
     quality = {}
     for delay, step in [(0, "fixed"), (15, "fixed"), (15, "reduced")]:
-        measured, _, _ = train(delay, step, Part(samples=200, rate=1.0), 480, 0)
+        measured, _, _ = train(delay, step, DigitsSubset(samples=200, rate=1.0), 480, 0)
         quality[delay, step] = measured["training_loss"]
     assert quality[15, "fixed"] > 5 * quality[0, "fixed"]
     assert quality[15, "reduced"] < 0.5 * quality[15, "fixed"]
