@@ -3,7 +3,7 @@ site_description: One training strategy, written once, on any cluster
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false
-exclude_docs: "*.py"
+exclude_docs: "*.py*"
 
 theme:
   name: material
@@ -22,9 +22,11 @@ plugins:
             heading_level: 3
             show_root_heading: true
             show_source: false
+            extensions: [docs/griffe_examples.py]
             filters: ["!^_"]
             docstring_options:
               warn_missing_types: false
+              warn_unknown_params: false # grouped arguments ("low, high") and pydantic fields
 
 extra_css:
   - images/site.css
