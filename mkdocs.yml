@@ -3,7 +3,7 @@ site_description: One training strategy, written once, on any cluster
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false
-exclude_docs: "*.py"
+exclude_docs: "*.py*"
 
 theme:
   name: material
@@ -11,6 +11,22 @@ theme:
   features:
     - navigation.indexes
     - content.code.copy
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            heading_level: 3
+            show_root_heading: true
+            show_source: false
+            extensions: [docs/griffe_examples.py]
+            filters: ["!^_"]
+            docstring_options:
+              warn_missing_types: false
+              warn_unknown_params: false # grouped arguments ("low, high") and pydantic fields
 
 extra_css:
   - images/site.css
@@ -48,6 +64,7 @@ nav:
   - Tasks: tasks.md
   - Workloads: workloads.md
   - The command line: cli.md
+  - API reference: api.md
   - Security: security.md
   - Errors: errors.md
   - Architecture: architecture.md
