@@ -69,7 +69,8 @@ class Compressed(CompressedStrategy):
         authors="Shaohuai Shi, Zhenheng Tang, Xiaowen Chu, Chengjian Liu, Wei Wang, Bo Li",
         year=2021,
         venue="IEEE Network 35(3), arXiv 2005.13247",
-        section="abstract, the authors' code and their table of results; momentum correction (arXiv 1712.01887) from memory",
+        section="abstract, the authors' code and their table of results; momentum correction "
+        "(arXiv 1712.01887) from memory",
     )
     effect = "lossy"
     requirements = Requirements(background_tasks=True, attachable=True)

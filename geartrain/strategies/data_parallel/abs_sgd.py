@@ -85,7 +85,8 @@ class ABSSGD(Strategy):
         authors="Xin Zhou, Ling Chen, Houming Wu",
         year=2023,
         venue="arXiv 2308.15164",
-        section="abstract; the start rule, weighting and data are our interpretation, the analytical models are derived",
+        section="abstract; the start rule, weighting and data are our interpretation, the "
+        "analytical models are derived",
     )
     effect = "late"
     matches_single_process = False

@@ -73,7 +73,8 @@ class CoCoDSGD(ModelAveraging):
 
     name = "cocod_sgd"
     paper = Paper(
-        title="Faster Distributed Deep Net Training: Computation and Communication Decoupled Stochastic Gradient Descent",
+        title="Faster Distributed Deep Net Training: Computation and Communication Decoupled "
+        "Stochastic Gradient Descent",
         authors="Shuheng Shen, Linli Xu, Jingchang Liu, Xianfeng Liang, Yifei Cheng",
         year=2019,
         venue="IJCAI 2019, arXiv 1906.12043",

@@ -56,7 +56,8 @@ class LocalSGD(ModelAveraging):
         authors="Sebastian U. Stich",
         year=2018,
         venue="arXiv 1805.09767",
-        section="from memory; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the default period is our choice",
+        section="from memory; FedAvg is arXiv 1602.05629, post-local SGD arXiv 1808.07217; the "
+        "default period is our choice",
     )
 
     warmup: int = 0

@@ -76,7 +76,8 @@ class APAM(AsyncServerStrategy):
         authors="Yangyang Xu, Yibo Xu, Yonggui Yan, Colin Sutcher-Shepard, Leopold Grinberg, Jie Chen",
         year=2020,
         venue="arXiv 2002.09095",
-        section="algorithm 1, the distributed version; the rule as in the authors' code; the analytical models are derived",
+        section="algorithm 1, the distributed version; the rule as in the authors' code; the "
+        "analytical models are derived",
     )
     matches_single_process = False
 

@@ -53,7 +53,8 @@ class PBox(SyncServerStrategy):
 
     name = "pbox"
     paper = Paper(
-        title="Parameter Box: High Performance Parameter Servers for Efficient Distributed Deep Neural Network Training",
+        title="Parameter Box: High Performance Parameter Servers for Efficient Distributed "
+        "Deep Neural Network Training",
         authors="Liang Luo and others",
         year=2018,
         venue="SysML, arXiv 1801.09805",

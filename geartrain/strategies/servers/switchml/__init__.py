@@ -120,11 +120,13 @@ class SwitchML(Strategy):
     name = "switchml"
     paper = Paper(
         title="Scaling Distributed Machine Learning with In-Network Aggregation",
-        authors="Amedeo Sapio, Marco Canini, Chen-Yu Ho, Jacob Nelson, Panos Kalnis, Changhoon Kim, Arvind Krishnamurthy, "
+        authors="Amedeo Sapio, Marco Canini, Chen-Yu Ho, Jacob Nelson, Panos Kalnis, Changhoon "
+        "Kim, Arvind Krishnamurthy, "
         "Masoud Moshref, Dan R. K. Ports, Peter Richtarik",
         year=2021,
         venue="NSDI 2021, arXiv 1903.06701",
-        section="abstract, introduction and the authors' code; algorithms 1 to 4 and the evaluation are from memory, the "
+        section="abstract, introduction and the authors' code; algorithms 1 to 4 and the "
+        "evaluation are from memory, the "
         "analytical models are derived",
     )
     requirements = Requirements(background_tasks=True, aggregating_switch=True)
