@@ -9,14 +9,14 @@ from typing import ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.graph.pipeline import Pipelines, pipeline_cost
-from geartrain.distributed.parallel.schedule_actions import (
+from geartrain.distributed.parallel.uneven.partitioner import balance_chunks
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, step_times
+from geartrain.perf.graph.schedule_actions import (
     PipelineLayout,
     PipelineScheduleName,
     choose_num_microbatches,
 )
-from geartrain.distributed.parallel.uneven.partitioner import balance_chunks
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, step_times
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import UNUSED, Workload
 from geartrain.perf.workload.stages import as_block_chain, layers_by_block

@@ -4,10 +4,10 @@ import pytest
 
 from geartrain.api.run import Run
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.distributed.parallel.schedule_actions import actions_by_stage, choose_num_microbatches
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.graph.schedule_actions import actions_by_stage, choose_num_microbatches
 from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
 from geartrain.strategies import parse

@@ -12,7 +12,6 @@ from torch import nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError
-from geartrain.distributed.parallel.schedules import ScheduleOp, ScheduleTable
 from geartrain.distributed.parallel.uneven.device_order import min_cut_order
 from geartrain.distributed.parallel.uneven.list_scheduling import (
     ChannelTimes,
@@ -30,6 +29,7 @@ from geartrain.perf.cluster import Placement
 from geartrain.perf.cluster.load import parse_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.graph.schedules import ScheduleOp, ScheduleTable
 from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
 from geartrain.strategies import parse

@@ -25,11 +25,11 @@ from geartrain.common.torch_compat import run_backward
 from geartrain.distributed.parallel.apply.dtensor_state import build_full_model, local_tensor, map_optimizer_state
 from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives, has_device_memory
 from geartrain.distributed.parallel.apply.tensor import apply_tp
-from geartrain.distributed.parallel.fsdp_units import all_shards_nonempty, group_into_units
 from geartrain.distributed.parallel.layout import FSDPLayout
 from geartrain.models.tracing.tracer import task_tp_pairs
 from geartrain.perf.capture.accounting import charge, uncharged
 from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.graph.fsdp_units import all_shards_nonempty, group_into_units
 from geartrain.perf.workload.tp_sharding import divisible_tp_pairs
 from geartrain.training.core.backward import batch_to_device, mean_loss, step_optimizer, step_optimizer_on_host
 from geartrain.training.core.buckets import trainable_parameters

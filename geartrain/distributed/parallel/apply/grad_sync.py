@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
-from geartrain.distributed.parallel.schedule_actions import PipelineLayout
+from geartrain.perf.graph.schedule_actions import PipelineLayout
 from geartrain.training.core.context import Context
 
 

@@ -33,10 +33,10 @@ from geartrain.distributed.parallel.apply.grad_sync import ReplicaGradSync, Tied
 from geartrain.distributed.parallel.apply.stage_check import verify_stage_split
 from geartrain.distributed.parallel.apply.stage_module import StageModule
 from geartrain.distributed.parallel.apply.tensor import apply_tp
-from geartrain.distributed.parallel.schedule_actions import PipelineLayout, PipelineScheduleName
 from geartrain.models.tracing.sequential import as_sequential
 from geartrain.models.tracing.tracer import copy_to_meta, pipeline_blocks, task_tp_pairs
 from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.graph.schedule_actions import PipelineLayout, PipelineScheduleName
 from geartrain.perf.workload.spec import Block
 from geartrain.perf.workload.stages import group_blocks, merge_multi_output_blocks, tied_parameters_by_stages
 from geartrain.perf.workload.tp_sharding import divisible_tp_pairs, tp_pairs_within_blocks

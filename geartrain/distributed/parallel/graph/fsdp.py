@@ -19,13 +19,13 @@ from itertools import accumulate, count
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.units import format_size, format_time
 from geartrain.distributed import cost_terms
-from geartrain.distributed.parallel.fsdp_units import all_shards_nonempty, group_into_units, padded_shard_numel
 from geartrain.distributed.parallel.graph.tensor import group_sum, splits_note
 from geartrain.distributed.parallel.layout import FSDPLayout
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import concurrent_collectives_cost
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.compute.offload import host_copy_cost, host_share, host_update_cost
+from geartrain.perf.graph.fsdp_units import all_shards_nonempty, group_into_units, padded_shard_numel
 from geartrain.perf.memory import peak_bytes_at, total_bytes
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.perf.workload.spec import UNUSED, Block, ParameterSpec, Workload

@@ -22,10 +22,10 @@ from functools import cached_property
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.graph.megatron_kernels import Share
-from geartrain.distributed.parallel.schedule_actions import PipelineAction, actions_by_stage, remote_dependencies
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import concurrent_collectives_cost, transfer_time
 from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.graph.schedule_actions import PipelineAction, actions_by_stage, remote_dependencies
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 

@@ -15,9 +15,12 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.parallel.fsdp_units import padded_shard_numel
 from geartrain.distributed.parallel.graph.tensor import group_sum, splits_note
-from geartrain.distributed.parallel.schedule_actions import (
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.comm.transfer_times import concurrent_collectives_cost, native_collective_cost, transfer_time
+from geartrain.perf.compute.compute import ComputeModel, OpCost, step_times
+from geartrain.perf.graph.fsdp_units import padded_shard_numel
+from geartrain.perf.graph.schedule_actions import (
     PipelineAction,
     PipelineLayout,
     actions_by_stage,
@@ -25,9 +28,6 @@ from geartrain.distributed.parallel.schedule_actions import (
     prefetches_receives,
     remote_dependencies,
 )
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.transfer_times import concurrent_collectives_cost, native_collective_cost, transfer_time
-from geartrain.perf.compute.compute import ComputeModel, OpCost, step_times
 from geartrain.perf.memory import peak_bytes_at, total_bytes
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.perf.workload.spec import ParameterSpec, Workload
@@ -43,7 +43,7 @@ from geartrain.perf.workload.tp_sharding import shard_workload, tp_all_reduce_si
 @dataclass(frozen=True, eq=False)
 class Pipelines:
     """A workload cut into stages, on copies of one pipeline; `staging` as in
-    `geartrain.distributed.parallel.schedule_actions`.
+    `geartrain.perf.graph.schedule_actions`.
 
     Attributes:
         whole: the workload as one worker alone has it.

@@ -24,12 +24,6 @@ from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.torch_compat import run_backward, without_dispatch
 from geartrain.distributed.parallel.apply.fsdp import model_units
 from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives
-from geartrain.distributed.parallel.fsdp_units import (
-    all_shards_nonempty,
-    local_shard_rows,
-    padded_shard_numel,
-    unit_param_indices,
-)
 from geartrain.distributed.parallel.layout import FSDPLayout
 from geartrain.distributed.parallel.replay.fsdp_copies import into_gather, into_sum, out_of_gather
 from geartrain.distributed.parallel.replay.tape import ReplayCollectives, Written, WrittenCollectives
@@ -38,6 +32,12 @@ from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.capture.accounting import charge, charge_all, charged_to
 from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.graph.fsdp_units import (
+    all_shards_nonempty,
+    local_shard_rows,
+    padded_shard_numel,
+    unit_param_indices,
+)
 from geartrain.perf.workload.spec import Block
 from geartrain.perf.workload.tp_sharding import shard_workload
 from geartrain.training.core.backward import batch_to_device, step_optimizer, step_optimizer_on_host

@@ -16,9 +16,13 @@ from torch import Tensor, nn
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives
 from geartrain.distributed.parallel.apply.grad_sync import ReplicaGradSync, TiedGradSync, make_pipeline_mesh
-from geartrain.distributed.parallel.fsdp_units import padded_shard_numel
 from geartrain.distributed.parallel.replay.fsdp_copies import into_gather, into_sum, out_of_gather
-from geartrain.distributed.parallel.schedule_actions import (
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.capture.accounting import charge, charge_all
+from geartrain.perf.compute.compute import OpCost, backward_op_cost, forward_op_cost, update_op_cost
+from geartrain.perf.graph.fsdp_units import padded_shard_numel
+from geartrain.perf.graph.schedule_actions import (
     PipelineAction,
     PipelineLayout,
     actions_by_stage,
@@ -26,10 +30,6 @@ from geartrain.distributed.parallel.schedule_actions import (
     prefetches_receives,
     remote_dependencies,
 )
-from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.capture.accounting import charge, charge_all
-from geartrain.perf.compute.compute import OpCost, backward_op_cost, forward_op_cost, update_op_cost
 from geartrain.perf.workload.spec import ParameterSpec
 from geartrain.perf.workload.stages import (
     WorkloadChunk,

@@ -25,13 +25,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.parallel.schedules import ScheduleOp, ScheduleTable
 from geartrain.distributed.parallel.uneven.stage_plan import (
     SampleTransfer,
     StagePlan,
     plan_transfers,
     split_sample_ranges,
 )
+from geartrain.perf.graph.schedules import ScheduleOp, ScheduleTable
 from geartrain.perf.workload.spec import Block
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Batch

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.schedules import ScheduleOp, ScheduleTable
+from geartrain.perf.graph.schedules import ScheduleOp, ScheduleTable
 
 Resource = tuple[int, ...]
 """A stage `(s,)` or a channel `(s, t)`. Full-duplex channels are ordered source first."""

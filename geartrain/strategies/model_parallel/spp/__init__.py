@@ -29,7 +29,6 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
 from geartrain.distributed.parallel.uneven.device_order import min_cut_order
 from geartrain.distributed.parallel.uneven.list_scheduling import (
     MicrobatchTimes,
@@ -39,6 +38,7 @@ from geartrain.distributed.parallel.uneven.list_scheduling import (
 )
 from geartrain.distributed.parallel.uneven.partitioner import balance_chunks, partition_stages
 from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan, parse_plan
+from geartrain.perf.graph.schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
 from geartrain.perf.workload.stages import as_block_chain
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous

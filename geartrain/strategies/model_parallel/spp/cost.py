@@ -18,12 +18,12 @@ from functools import cached_property
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
-from geartrain.distributed.parallel.schedules import ScheduleOp
 from geartrain.distributed.parallel.uneven.list_scheduling import ChannelTimes, MicrobatchTimes, PipelineTimeline
 from geartrain.distributed.parallel.uneven.stage_plan import StagePlan, plan_transfers, split_sample_ranges
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
 from geartrain.perf.compute.compute import backward_op_cost, forward_op_cost
+from geartrain.perf.graph.schedules import ScheduleOp
 from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec
 
 

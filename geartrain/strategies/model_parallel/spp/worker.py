@@ -10,12 +10,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.parallel.schedules import ScheduleTable
 from geartrain.distributed.parallel.uneven.executor import ScheduleExecutor
 from geartrain.distributed.parallel.uneven.stage_plan import StagePlan
 from geartrain.models.tracing.sequential import as_sequential
 from geartrain.models.tracing.tracer import task_blocks
 from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.graph.schedules import ScheduleTable
 from geartrain.perf.workload.stages import merge_tied_blocks
 from geartrain.training.authoring import Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param

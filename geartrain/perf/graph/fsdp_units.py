@@ -6,14 +6,46 @@ Parameters that are shared or in no block are gathered before forward and kept u
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from math import prod
 
+from geartrain.perf.layout import ParallelLayout
 from geartrain.perf.workload.spec import Block
 
 _MIN_UNIT_FRACTION = 1 / 512
 
 Shape = Sequence[int]
+
+
+def unit_modules(blocks: Sequence[Block], shapes: Mapping[str, Shape], layout: ParallelLayout) -> list[str]:
+    """Return the modules that are FSDP units of their own, in order. All other parameters form the root unit.
+
+    A unit has no tied parameters, and either has its own plan or is large enough to be worth its own collectives.
+
+    Args:
+        blocks: Blocks of the model.
+        shapes: Unsharded shapes of all parameters, including frozen ones, by name.
+    """
+    modules = {module: block for block in blocks for module in block.modules}
+    numels = Counter[str]()
+    for name, shape in shapes.items():
+        numels[enclosing_module(name, modules)] += prod(shape)
+    min_numel = numels.total() / max(512, 4 * len(numels))
+    return [
+        module
+        for module, block in modules.items()
+        if numels[module] and not block.tied_parameters
+        if numels[module] >= min_numel or layout.plan_for(module) != layout.default
+    ]
+
+
+def enclosing_module(name: str, modules: Collection[str]) -> str:
+    """Return the innermost of `modules` that contains the layer or parameter `name`, or "" if none does."""
+    name = name.partition("#")[0]
+    while name and name not in modules:
+        name = name.rpartition(".")[0]
+    return name
 
 
 def group_into_units(blocks: Sequence[Block], shapes: Mapping[str, Shape]) -> list[tuple[str, ...]]:

@@ -1,6 +1,6 @@
 """The schedules of `torch.distributed.pipelining` as plain lists of actions per stage.
 
-    gpipe, 1f1b, interleaved    see `geartrain.distributed.parallel.schedules`
+    gpipe, 1f1b, interleaved    see `geartrain.perf.graph.schedules`
     zero_bubble                 1f1b with backward split into I, the input gradient that the previous stage
                                 waits for, and W, the weight gradient, which stage s delays by s micro-batches
 
@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.schedules import gpipe, interleaved, one_f_one_b
 from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.graph.schedules import gpipe, interleaved, one_f_one_b
 
 PipelineScheduleName = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
 ActionKind = Literal["F", "B", "I", "W"]

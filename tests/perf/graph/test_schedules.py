@@ -3,19 +3,19 @@
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.schedules import (
+from geartrain.distributed.parallel.uneven.list_scheduling import (
+    ChannelTimes,
+    MicrobatchTimes,
+    list_schedule,
+    time_schedule,
+)
+from geartrain.perf.graph.schedules import (
     ScheduleOp,
     ScheduleTable,
     gpipe,
     interleaved,
     one_f_one_b,
     parse_schedule,
-)
-from geartrain.distributed.parallel.uneven.list_scheduling import (
-    ChannelTimes,
-    MicrobatchTimes,
-    list_schedule,
-    time_schedule,
 )
 
 TABLES = [gpipe(3, 5), one_f_one_b(4, 3), one_f_one_b(3, 8), interleaved(2, 3, 4), interleaved(4, 2, 8)]

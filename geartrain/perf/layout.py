@@ -1,0 +1,303 @@
+"""`ParallelLayout` describes how a model is distributed over a device mesh, for training and for prediction."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+from typing import Literal, get_args
+
+import numpy as np
+
+from geartrain.common.errors import StrategyError
+
+Axes = tuple[str, ...]
+"""Names of mesh axes."""
+
+ActivationCheckpoint = Literal["none", "selective", "full"]
+PipelineScheduleName = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
+FloatDtype = Literal["fp32", "bf16", "fp16"]
+
+_AXIS_FIELDS = ("param_shard", "grad_shard", "optim_shard", "tensor", "context", "expert")
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlockPlan:
+    """How one block of a model uses the mesh. Axes other than "pp", `tensor` and `context` split the batch.
+
+    Attributes:
+        param_shard, grad_shard, optim_shard: Axes over which parameters, gradients and optimizer state are sharded.
+            `optim_shard` must include the other two. On the remaining axes, that state is replicated.
+        tensor: Axes of tensor parallelism.
+        context: Axes that split the sequence, exchanging keys and values in attention.
+        expert: Batch axes over which experts and embedding tables are sharded, with all-to-all dispatch.
+        sequence_parallel: Whether `tensor` also splits the sequence between tensor-parallel regions.
+        vocab_parallel: Whether `tensor` also shards the token embedding, the LM head and the loss.
+        reshard_after_forward: Whether to free gathered parameters after forward and gather them again in backward.
+        activation_checkpoint: "full" saves only the block's input; "selective" also saves the outputs of matmuls.
+        cpu_offload: Whether the parameter, gradient and optimizer shards live in host memory.
+    """
+
+    param_shard: Axes = ()
+    grad_shard: Axes = ()
+    optim_shard: Axes = ()
+    tensor: Axes = ()
+    context: Axes = ()
+    expert: Axes = ()
+    sequence_parallel: bool = False
+    vocab_parallel: bool = False
+    reshard_after_forward: bool = True
+    activation_checkpoint: ActivationCheckpoint = "none"
+    cpu_offload: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class MixedPrecision:
+    """Dtypes of parameter and gradient communication, as in PyTorch's `MixedPrecisionPolicy`.
+
+    Attributes:
+        param_dtype: Dtype in which parameters are gathered. None means the model's compute dtype.
+        reduce_dtype: Dtype in which gradients are reduced. None means the dtype in which parameters are stored.
+    """
+
+    param_dtype: FloatDtype | None = None
+    reduce_dtype: FloatDtype | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Overlap:
+    """How data-parallel communication overlaps with compute.
+
+    Attributes:
+        prefetch: Number of blocks whose parameters are all-gathered ahead.
+        bucket_size: Bytes at which a bucket of replicated gradients is closed. None means a single bucket.
+        reduce_in_backward: Whether unsharded gradients are reduced during backward, rather than after it.
+    """
+
+    prefetch: int = 1
+    bucket_size: int | None = 25 * 2**20
+    reduce_in_backward: bool = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParallelLayout:
+    """A device mesh and the way that each block of a model uses it.
+
+    Axis names are arbitrary, except that "pp" indexes pipeline stages. Plans are normalized on construction: their axes
+    are put in mesh order and axes of size 1 are dropped, so `if plan.tensor:` tests for tensor parallelism.
+
+    Attributes:
+        mesh: `(name, size)` of each axis, outermost first. Ranks along the last axis are adjacent.
+        default: Plan of the blocks that no override matches.
+        overrides: `(pattern, plan)` pairs. The first `fnmatch` pattern that matches a module or its ancestor applies.
+        split_points: First module of each model chunk but the first. Chunk c runs on stage `c % pp`.
+        schedule: Pipeline schedule.
+        num_microbatches: Micro-batches per step; gradient accumulation steps if there is one stage.
+        precision: Communication dtypes.
+        overlap: Prefetching and bucketing.
+        rank_order: Rank at each mesh position, in row-major order. None is the identity.
+
+    Raises:
+        StrategyError: If the layout is inconsistent. The message names the constraint.
+
+    Example:
+        >>> layout = ParallelLayout(mesh=(("dp", 2), ("tp", 2)), default=BlockPlan(tensor=("tp",)))
+        >>> layout.groups(("dp",)), layout.data_shard(3)
+        (((0, 2), (1, 3)), (1, 2))
+    """
+
+    mesh: tuple[tuple[str, int], ...]
+    default: BlockPlan = BlockPlan()
+    overrides: tuple[tuple[str, BlockPlan], ...] = ()
+    split_points: tuple[str, ...] = ()
+    schedule: PipelineScheduleName = "1f1b"
+    num_microbatches: int = 1
+    precision: MixedPrecision = MixedPrecision()
+    overlap: Overlap = Overlap()
+    rank_order: tuple[int, ...] | None = None
+
+    def __post_init__(self) -> None:
+        self._check_mesh()
+        object.__setattr__(self, "default", self._normalize(self.default, "the default plan"))
+        overrides = tuple((name, self._normalize(plan, f"the plan of {name!r}")) for name, plan in self.overrides)
+        object.__setattr__(self, "overrides", overrides)
+        self._check_schedule()
+
+    @property
+    def axes(self) -> Axes:
+        """The axes with more than one rank, outermost first."""
+        return tuple(name for name, size in self.mesh if size > 1)
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks."""
+        return math.prod(size for _, size in self.mesh)
+
+    @property
+    def pp(self) -> int:
+        """The number of pipeline stages."""
+        return self.size(("pp",))
+
+    @property
+    def num_chunks(self) -> int:
+        """The number of model chunks, a multiple of `pp`."""
+        return len(self.split_points) + 1 if self.split_points else self.pp
+
+    @property
+    def plans(self) -> tuple[BlockPlan, ...]:
+        """The default plan, followed by those of the overrides."""
+        return (self.default, *(plan for _, plan in self.overrides))
+
+    def size(self, axes: Collection[str]) -> int:
+        """Return the number of ranks in a group along `axes`. Axes that the mesh lacks have size 1."""
+        return math.prod(size for name, size in self.mesh if name in axes)
+
+    def plan_for(self, name: str) -> BlockPlan:
+        """Return the plan of the module or parameter with this qualified name."""
+        matches = (plan for glob, plan in self.overrides if fnmatchcase(name, glob) or fnmatchcase(name, f"{glob}.*"))
+        return next(matches, self.default)
+
+    def replica_axes(self, plan: BlockPlan | None = None) -> Axes:
+        """Return the axes over which gradients are summed under `plan`: the batch axes and `context`."""
+        return without(self.axes, ("pp", *(plan or self.default).tensor))
+
+    def data_axes(self, plan: BlockPlan | None = None) -> Axes:
+        """Return the axes that split the batch under `plan`, by default the default plan."""
+        return without(self.replica_axes(plan), (plan or self.default).context)
+
+    def data_shard(self, rank: int) -> tuple[int, int]:
+        """Return `(shard_index, num_shards)`, the part of each global batch that `rank` loads."""
+        axes = self.data_axes()
+        return self.index(rank, axes), self.size(axes)
+
+    def index(self, rank: int, axes: Collection[str]) -> int:
+        """Return the position of `rank` within its group along `axes`."""
+        position = rank if self.rank_order is None else self.rank_order.index(rank)
+        index, stride = 0, 1
+        for name, size in reversed(self.mesh):
+            position, coordinate = divmod(position, size)
+            if name in axes:
+                index, stride = index + coordinate * stride, stride * size
+        return index
+
+    def rank_grid(self) -> np.typing.NDArray[np.int64]:
+        """Return the ranks as an array with one dimension per mesh axis, as `DeviceMesh` takes them."""
+        ranks = np.arange(self.world_size) if self.rank_order is None else np.array(self.rank_order)
+        return ranks.astype(np.int64).reshape([size for _, size in self.mesh])
+
+    def groups(self, axes: Collection[str], stage: int | None = None) -> tuple[tuple[int, ...], ...]:
+        """Return the groups of ranks that differ only along `axes`, optionally only those of one pipeline stage."""
+        names, grid = [name for name, _ in self.mesh], self.rank_grid()
+        if stage is not None and "pp" in names:
+            grid = grid.take([stage], axis=names.index("pp"))
+        dims = sorted(range(len(names)), key=lambda dim: names[dim] in axes)
+        return tuple(map(tuple, grid.transpose(dims).reshape(-1, self.size(axes)).tolist()))
+
+    def group(self, rank: int, axes: Collection[str]) -> tuple[int, ...]:
+        """Return the group along `axes` that contains `rank`, in mesh order."""
+        return self.groups(axes)[self.index(rank, without(self.axes, axes))]
+
+    def _check_mesh(self) -> None:
+        if len(dict(self.mesh)) != len(self.mesh) or any(size < 1 for _, size in self.mesh):
+            raise StrategyError(f"mesh axes need distinct names and sizes of 1 or more, got {self.mesh}")
+        if self.rank_order is not None and sorted(self.rank_order) != list(range(self.world_size)):
+            raise StrategyError(
+                f"rank_order must list each rank from 0 to {self.world_size - 1} once, got {self.rank_order}"
+            )
+
+    def _normalize(self, plan: BlockPlan, label: str) -> BlockPlan:
+        usable = without(dict(self.mesh), ("pp",))
+        for field in _AXIS_FIELDS:
+            if unknown := without(getattr(plan, field), usable):
+                raise StrategyError(f"{label} has {field}={unknown[0]}; choose from the mesh axes {', '.join(usable)}")
+            axes = tuple(axis for axis in self.axes if axis in getattr(plan, field))
+            plan = replace(plan, **{field: axes})  # type: ignore[arg-type]
+        _check_plan(plan, label)
+        return plan if plan.tensor else replace(plan, sequence_parallel=False, vocab_parallel=False)
+
+    def _check_schedule(self) -> None:
+        pp, count = self.pp, self.num_microbatches
+        if self.schedule not in get_args(PipelineScheduleName):
+            raise StrategyError(f"schedule={self.schedule} is not one of {', '.join(get_args(PipelineScheduleName))}")
+        if count < 1:
+            raise StrategyError(f"num_microbatches must be 1 or more, got {count}")
+        if self.num_chunks % pp or (self.num_chunks > pp and self.schedule != "interleaved"):
+            raise StrategyError(
+                f"{len(self.split_points)} split point(s) make {self.num_chunks} model chunks for pp={pp}.\n"
+                f"  give {pp - 1} split point(s), or a multiple of {pp} chunks with schedule=interleaved"
+            )
+        if self.schedule == "interleaved" and self.split_points and count % pp:
+            raise StrategyError(
+                f"schedule=interleaved needs a multiple of pp={pp} micro-batches, got {count}.\n"
+                f"  give num_microbatches={pp * -(-count // pp)}"
+            )
+
+
+def without(axes: Iterable[str], removed: Collection[str]) -> Axes:
+    """Return the axes that are not in `removed`, in order."""
+    return tuple(axis for axis in axes if axis not in removed)
+
+
+def _check_plan(plan: BlockPlan, label: str) -> None:
+    if missing := without((*plan.param_shard, *plan.grad_shard), plan.optim_shard):
+        raise StrategyError(
+            f"{label} shards parameters or gradients over {missing[0]}, but not the optimizer state; a rank can only "
+            f"update what it holds.\n  add {missing[0]} to optim_shard"
+        )
+    exclusive = [("tensor", "optim_shard"), ("tensor", "context"), ("tensor", "expert"), ("context", "expert")]
+    for first, second in exclusive:
+        if shared := [axis for axis in getattr(plan, first) if axis in getattr(plan, second)]:
+            raise StrategyError(f"{label} uses the axis {shared[0]} for both {first} and {second}; give each its own")
+
+
+def check_degrees(
+    degrees: Mapping[str, int], world_size: int, divides: Mapping[str, tuple[int, str]] | None = None
+) -> None:
+    """Check that parallel degrees multiply to `world_size` and divide the model's dimensions.
+
+    Args:
+        degrees: Size of each mesh axis, including those of size 1 that a suggestion may enlarge.
+        divides: For some axes, a number that the degree must divide and what it counts: `{"tp": (8, "heads")}`.
+
+    Raises:
+        StrategyError: With the broken constraint and the nearest valid degrees.
+    """
+    divides, product = divides or {}, math.prod(degrees.values())
+    problems = [
+        f"{axis}={degrees[axis]} does not divide the {count} {what}"
+        for axis, (count, what) in divides.items()
+        if count % degrees.get(axis, 1)
+    ]
+    if product != world_size:
+        problems.append(f"{_format_degrees(degrees)} needs {product} worker(s), but there are {world_size}")
+    if problems:
+        nearest = _nearest_degrees(degrees, world_size, {axis: count for axis, (count, _) in divides.items()})
+        advice = f"nearest valid layouts: {' | '.join(nearest)}" if nearest else "use another number of workers"
+        raise StrategyError(f"{problems[0]}.\n  {advice}")
+
+
+def _nearest_degrees(degrees: Mapping[str, int], world_size: int, limits: Mapping[str, int]) -> list[str]:
+    """Return up to three valid meshes, preferring few changed axes and then small changes."""
+    divisors = [size for size in range(1, world_size + 1) if world_size % size == 0]
+
+    def choices(axis: str) -> list[int]:
+        valid = (size for size in divisors if limits.get(axis, world_size) % size == 0)
+        return [1, *sorted(valid, key=lambda size: abs(math.log(size / degrees[axis])))[:3]]
+
+    def distance(mesh: Mapping[str, int]) -> float:
+        changed = [axis for axis in degrees if mesh[axis] != degrees[axis]]
+        return sum(1 + (degrees[axis] == 1) + abs(math.log(mesh[axis] / degrees[axis])) for axis in changed)
+
+    meshes = []
+    for free in degrees:
+        for sizes in itertools.product(*([1] if axis == free else choices(axis) for axis in degrees)):
+            rest, remainder = divmod(world_size, math.prod(sizes))
+            if not remainder and limits.get(free, rest) % rest == 0:
+                meshes.append({**dict(zip(degrees, sizes, strict=True)), free: rest})
+    return list(dict.fromkeys(map(_format_degrees, sorted(meshes, key=distance))))[:3]
+
+
+def _format_degrees(degrees: Mapping[str, int]) -> str:
+    return ",".join(f"{axis}={size}" for axis, size in degrees.items() if size > 1) or "a mesh of one rank"
