@@ -200,6 +200,14 @@ class Strategy(ABC):
         raise StrategyError(f"{self.name} has neither an `attach` nor a `bind`, so it says nothing of how to train")
 
     @property
+    def portable_state(self) -> bool:
+        """Whether the workers' state is only a model and an optimizer, on which all replicas agree.
+
+        Such strategies resume each other's checkpoints, with any layout and number of workers.
+        """
+        return self.on_resize == "parts"
+
+    @property
     def cycle_steps(self) -> int:
         """The number of steps after which the communication pattern repeats, e.g. the period of local SGD."""
         return 1

@@ -186,10 +186,22 @@ class Worker(ABC):
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:
-        """Return the state needed to resume exactly: model, optimizer, residuals, counters and in-flight data."""
+        """Return the state needed to resume exactly: model, optimizer, residuals, counters and in-flight data.
+
+        The entries "model" (see `model_state_dict`) and "optimizer" (see `optimizer_state_by_name`) of all workers are
+        saved as one PyTorch distributed checkpoint. Other entries may hold tensors, arrays and plain values.
+        """
 
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
+
+    def model_state_dict(self) -> dict[str, Any]:
+        """Return this worker's part of the model under the original model's `state_dict` keys, without gathering it.
+
+        Sharded tensors are DTensors, and a pipeline stage has only its own keys. Called on all workers at the same
+        point, to export the final model and to find the shards to load from a checkpoint.
+        """
+        return self.model.state_dict()
 
     def pause(self) -> None:
         """Prepare to pause for checkpointing or evaluation, so that no rank is left waiting for this one.
