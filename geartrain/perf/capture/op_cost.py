@@ -340,4 +340,4 @@ def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[Op
 def _count(run: Callable[[], object]) -> tuple[OpCost, ...]:
     with charged_to(None), _OpCostRecorder() as recorder:
         run()
-    return tuple(recorder.works)
+    return tuple(recorder.op_costs)

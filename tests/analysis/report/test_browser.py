@@ -22,7 +22,7 @@ BROWSER = next(
 )
 pytestmark = [
     pytest.mark.multi,
-    pytest.mark.skipif(BROWSER is None, reason="no browser: install chromium to look at reports"),
+    pytest.mark.skipif(BROWSER is None, reason="chromium is not installed"),
 ]
 
 FLAGS = (

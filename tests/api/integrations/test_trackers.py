@@ -48,7 +48,7 @@ def test_invalid_export_target_raises(folder, tmp_path, monkeypatch):
 
 
 def test_parquet(folder, losses, tmp_path):
-    parquet = pytest.importorskip("pyarrow.parquet", reason="the extra 'trackers' has it")
+    parquet = pytest.importorskip("pyarrow.parquet")
     geartrain.export(folder, to=f"parquet:{tmp_path}")
     steps = parquet.read_table(tmp_path / "steps.parquet").to_pylist()
     assert [row["loss"] for row in steps[:3]] == pytest.approx(losses)
@@ -56,7 +56,7 @@ def test_parquet(folder, losses, tmp_path):
 
 @pytest.mark.filterwarnings("default")
 def test_tensorboard(folder, losses, tmp_path):
-    pytest.importorskip("tensorboard", reason="the extra 'trackers' has it")
+    pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     geartrain.export(folder, to=f"tensorboard:{tmp_path}")
@@ -67,7 +67,7 @@ def test_tensorboard(folder, losses, tmp_path):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_wandb_without_a_network(folder, losses, tmp_path, monkeypatch):
-    pytest.importorskip("wandb", reason="the extra 'trackers' has it")
+    pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path))
     geartrain.export(folder, to="wandb:project")
@@ -80,7 +80,7 @@ def test_wandb_without_a_network(folder, losses, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_mlflow(folder, losses, tmp_path, monkeypatch):
-    mlflow = pytest.importorskip("mlflow", reason="the extra 'trackers' has it")
+    mlflow = pytest.importorskip("mlflow")
     monkeypatch.chdir(tmp_path)
     mlflow.set_tracking_uri(f"sqlite:///{tmp_path / 'mlflow.db'}")
     geartrain.export(folder, to="mlflow:experiment")

@@ -46,11 +46,11 @@ def measure_stream(station, network, source, target, size, folder, expected=0.0)
 
 
 def measure_stream_once(station, network, source, target, size, folder):
-    host, result = network.plan.places[target], str(folder / f"{uuid4()}.json")
+    host, result = network.plan.host_by_rank[target], str(folder / f"{uuid4()}.json")
     address = network.info.addresses[host]
     children = [
         ChildSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
-        ChildSpec(network.plan.places[source], {}, dumps(partial(programs.send, address, size, result))),
+        ChildSpec(network.plan.host_by_rank[source], {}, dumps(partial(programs.send, address, size, result))),
     ]
     ended, interrupted = station.run_children(network, children, [1, 2], 5.0)
     assert (ended.failed, interrupted) == ({}, None)

@@ -34,11 +34,11 @@ def test_star_has_one_namespace_and_link_per_node():
 
 
 def test_shaper_bandwidth_yields_cluster_goodput():
-    rate = paths_by_link(plan(Star(link=FAST), 2))["node-0.up"].rate
+    rate = paths_by_link(plan(Star(link=FAST), 2))["node-0.up"].bandwidth
     # of 1538 bytes on the wire, 1514 pass the shaper and 1448 are payload
     assert rate == pytest.approx(400e6 / 8 * 1514 / 1538)
     assert rate * 1448 / 1514 == pytest.approx(FAST.goodput)
-    textbook = paths_by_link(plan(Star(link=LinkSpec(bandwidth="400 Mbit/s", latency="0 s")), 2))["node-0.up"].rate
+    textbook = paths_by_link(plan(Star(link=LinkSpec(bandwidth="400 Mbit/s", latency="0 s")), 2))["node-0.up"].bandwidth
     assert textbook * (DEFAULT_MTU - 52) / (DEFAULT_MTU + 14) == pytest.approx(50e6)
 
 

@@ -49,7 +49,7 @@ def test_membership_changes_skip_redundant_events():
     )
     assert found.changes_membership
     assert found.absent_at_start() == {3}
-    assert list(found.changes()) == [
+    assert list(found.membership_changes()) == [
         MembershipChange(10.0, 1, "dies", 15.0),
         MembershipChange(11.0, 3, "joins"),
         MembershipChange(15.0, 1, "joins"),
@@ -60,11 +60,11 @@ def test_membership_changes_skip_redundant_events():
 
 def test_permanently_dead_node_has_no_further_faults():
     found = make_schedule(InjectedFault(every=10.0, node="all", action="dies"))
-    assert sorted(change.node for change in found.changes()) == [0, 1, 2, 3]
+    assert sorted(change.node for change in found.membership_changes()) == [0, 1, 2, 3]
 
 
 def test_schedule_without_faults_is_empty():
     found = make_schedule()
     assert not found.changes_membership
     assert not found.absent_at_start()
-    assert list(found.changes()) == found.occurrences_before(inf) == []
+    assert list(found.membership_changes()) == found.occurrences_before(inf) == []

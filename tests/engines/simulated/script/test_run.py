@@ -441,7 +441,9 @@ with ThreadPoolExecutor(1) as pool:
 
 @pytest.mark.parametrize("number", ["SIGKILL", "SIGSEGV"])
 def test_killed_rank_reports_signal(number, simulate):
-    text = f"{PREAMBLE}import signal\nif rank == 1:\n    os.kill(os.getpid(), signal.{number})\ndist.barrier()\n"
+    # Ranks inherit pytest's fault handler, which would print a crash report for this intended signal.
+    text = f"{PREAMBLE}import faulthandler, signal\nfaulthandler.disable()\n"
+    text += f"if rank == 1:\n    os.kill(os.getpid(), signal.{number})\ndist.barrier()\n"
     with pytest.raises(RankFailed, match=f"the process of rank 1 was ended by {number}"):
         simulate(text)
 

@@ -1,0 +1,38 @@
+"""The two test tiers together run each test once, and CI does not skip for a missing library."""
+
+import pytest
+
+SUITE = """
+import pytest
+
+def test_plain(): pass
+
+@pytest.mark.extended
+def test_extended(): pass
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("case", range(21))
+def test_matrix(case): pass
+"""
+
+
+def run(pytester, source, *args):
+    pytester.makeini("[pytest]\nmarkers =\n  extended\n  matrix")
+    pytester.makepyfile(source)
+    return pytester.inline_run("-p", "tests.tiers", *args).listoutcomes()
+
+
+def test_tiers_partition_the_suite(pytester):
+    quick, extended = (
+        {report.head_line for report in run(pytester, SUITE, "--tier", tier)[0]} for tier in ("quick", "extended")
+    )
+    assert "test_plain" in quick and "test_extended" in extended
+    assert (len(quick), len(extended), quick & extended) == (4, 19, set())
+
+
+@pytest.mark.parametrize("prefix", ["", "def test_it(): "], ids=["module", "function"])
+@pytest.mark.parametrize(("ci", "expected"), [("true", [0, 0, 1]), ("", [0, 1, 0])])
+def test_missing_library_fails_only_in_ci(pytester, monkeypatch, prefix, ci, expected):
+    monkeypatch.setenv("CI", ci)
+    outcomes = run(pytester, f"import pytest\n{prefix}pytest.importorskip('no_such_library')")
+    assert [len(reports) for reports in outcomes] == expected
