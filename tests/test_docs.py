@@ -97,6 +97,7 @@ def test_links_resolve_and_images_are_small(page):
         assert path.suffix != ".png" or path.stat().st_size < 200_000, target
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_and_their_flags_exist(page, workdir):
     prepare(workdir)
@@ -126,6 +127,7 @@ def is_slow_command(command):
     return "--workload resnet50 --cluster" in command or "runs/first" in command
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "command", [pytest.param(command, marks=[pytest.mark.slow] * is_slow_command(command)) for command in SHOWN]
 )
@@ -201,6 +203,7 @@ def run_and_capture(command, capsys):
     return out + err
 
 
+@pytest.mark.extended
 def test_notebook_cell_output_matches_docs(workdir):
     """Cell by cell in one namespace; below a cell stands what it prints, or its last expression."""
     namespace = {}

@@ -50,6 +50,7 @@ def test_import_loads_nothing_heavy():
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 def test_api_function_is_not_shadowed_by_subpackage_import():
     done = run("import geartrain, geartrain.analysis.predict.analytical", "print(geartrain.predict.__module__)")
     assert done.stdout == "geartrain.api.predict\n", done.stderr

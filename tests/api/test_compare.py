@@ -29,6 +29,7 @@ TASK_CASES = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("question", "close"), [*((one, 1e-8) for one in WORKLOAD_CASES), *((one, 1e-3) for one in TASK_CASES)]
 )

@@ -123,6 +123,7 @@ def assert_expected(found):
     assert_same_lines(found, expected, rtol=1e-2, atol=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
 def test_the_example_prints_the_same_on_every_engine(capfd):

@@ -66,6 +66,7 @@ def test_workload_list_shows_parameter_count(capsys):
     assert "25,557,032 parameters" in run_cli(capsys, "workloads")[1]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("args", "words"),
     [

@@ -52,7 +52,7 @@ def wait_until_gone(session):
         time.sleep(0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.multi
 def test_killed_and_resumed_grid_matches_uninterrupted(capsys, tmp_path):
     process = start_compare_process(tmp_path / "killed")
@@ -72,6 +72,7 @@ def test_killed_and_resumed_grid_matches_uninterrupted(capsys, tmp_path):
         assert mine.read_text() == other.read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_ctrl_c_stops_all_jobs_and_keeps_partial_results(capsys, tmp_path):
     process = start_compare_process(tmp_path, "--steps", "400", "--target-loss", "0")
@@ -84,7 +85,7 @@ def test_ctrl_c_stops_all_jobs_and_keeps_partial_results(capsys, tmp_path):
     assert len(json.loads((tmp_path / "compare.json").read_text())) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_parallel_jobs_give_same_results(capsys, tmp_path):
     few = ["--strategies", "synchronous,peer_to_peer", "--steps", "3", "--checkpoint-every", "0"]
     one = run_cli_json(capsys, *GRID, *few)
@@ -152,6 +153,7 @@ def test_a_metric_target_needs_a_metric(capsys, workdir):
     assert left.value.code == 2 and "has no metric" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["synchronous", "local_sgd"])
 def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     """The run resumes from its last checkpoint with the same global batch. Later resumes keep the new size."""

@@ -8,7 +8,7 @@ import pytest
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.timeout(400)
 def test_demo_prints_verdict_and_writes_report(workdir):
@@ -20,7 +20,7 @@ def test_demo_prints_verdict_and_writes_report(workdir):
     assert len(list((workdir / "runs" / "demo").glob("*/*/run.json"))) == 1 + 2 * 5
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.multi
 def test_planned_run_beats_synchronous():
     done = subprocess.run([sys.executable, EXAMPLES / "plan.py"], capture_output=True, text=True)

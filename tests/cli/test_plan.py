@@ -44,6 +44,7 @@ def test_saved_plan_runs_unchanged(tmp_path, capsys):
     assert run(["predict", "--task", "digits", "--strategies", str(plan), "--json"], capsys)[0] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_generated_python_script_trains(tmp_path, capsys):
     given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--ranks", "2", "--batch", "1024"]

@@ -90,6 +90,7 @@ def history(record):
     return kept, ranks, ops, record.link_bytes
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text", [text for text in variants_for_check("resume") if check_applies(parse(text).name, "same_history")]
 )
@@ -142,6 +143,7 @@ def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
 RESIZABLE_STRATEGIES = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.on_resize != "refused"]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 2)])
 @pytest.mark.parametrize("name", RESIZABLE_STRATEGIES)
 def test_resized_run_keeps_training_progress(name, before, after, tmp_path):
@@ -182,6 +184,7 @@ def test_checkpoint_from_different_run_raises(changes, words, tmp_path):
         main.check(2, seed=5)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("text", ["synchronous:exchange=ring", "parameter_server:servers=2"])
 def test_real_engine_resumes(text, tmp_path):

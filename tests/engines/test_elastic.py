@@ -71,6 +71,7 @@ def test_graceful_leave_or_join_loses_no_work(does):
     assert len(break_down_run(record).finished_steps()) == STEPS
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("text", ["async_sgd", "apam", "adpsgd", "local_sgd", "cocod_sgd", "dasgd", "diloco:period=5"])
 @pytest.mark.parametrize("node", [0, 2])
 def test_fault_tolerant_strategy_continues_without_restart(text, node):

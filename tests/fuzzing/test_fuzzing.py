@@ -50,6 +50,7 @@ def test_regression_seeds_do_not_crash(name, seed, folder):
 
 
 # "figures" predicts published steps, which takes long until each of their models has been traced once on a machine.
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", [name for name in CASES if name != "figures"])
 @settings(max_examples=6)
 @given(seed=st.integers(0, 2**32))

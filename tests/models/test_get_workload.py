@@ -188,6 +188,7 @@ def test_known_org_prefix_is_optional():
     assert known_config("somebody/gpt2") is None
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", KNOWN_CONFIGS)
 def test_builtin_configs_match_released_parameter_counts(name):
     """Build each model on the meta device, without tracing it."""

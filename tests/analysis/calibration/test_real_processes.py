@@ -40,6 +40,7 @@ def run_calibration(engine, given, ranks, effort=TINY_BUDGET):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_two_process_calibration_is_plausible():
     found = run_calibration(RealEngine(device="cpu"), local_cluster(), 2)

@@ -22,6 +22,7 @@ BROWSER = next(
 )
 pytestmark = [
     pytest.mark.multi,
+    pytest.mark.extended,
     pytest.mark.skipif(BROWSER is None, reason="chromium is not installed"),
 ]
 

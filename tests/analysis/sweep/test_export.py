@@ -97,6 +97,7 @@ def test_unwritable_folder_raises(tmp_path):
 
 
 @pytest.mark.multi
+@pytest.mark.extended
 @pytest.mark.skipif(BROWSER is None, reason="chromium is not installed")
 @pytest.mark.parametrize("width", [1280, 500])
 def test_page_does_not_overflow_in_a_browser(two_axes, tmp_path, width):

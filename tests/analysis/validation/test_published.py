@@ -230,12 +230,14 @@ def test_bundled_files_load_and_their_functions_exist(path):
         assert callable(getattr(importlib.import_module(module), name))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("paper", ["daso", "dreamddp", "leading-edge", "ps-p2p-ring"])
 def test_selected_papers_match_all_figures(paper):
     section = check_published(FOLDER, [paper])
     assert section.missed == 0 and all(row[VERDICT] == HOLDS for row in section.rows)
 
 
+@pytest.mark.extended
 def test_survey_all_reduce_figures_are_within_tolerance():
     figures = [one for one in load_figures(FOLDER / "comm-survey.toml").figure if one.name.startswith("BSP-A2A")]
     assert len(figures) == 24

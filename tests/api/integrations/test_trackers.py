@@ -64,7 +64,7 @@ def test_tensorboard(folder, losses, tmp_path):
     assert [event.value for event in found.Scalars("loss")] == pytest.approx(losses)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.filterwarnings("default")
 def test_wandb_without_a_network(folder, losses, tmp_path, monkeypatch):
     pytest.importorskip("wandb")
@@ -77,7 +77,7 @@ def test_wandb_without_a_network(folder, losses, tmp_path, monkeypatch):
     assert all(json.dumps(loss).encode() in first for loss in losses)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.filterwarnings("default")
 def test_mlflow(folder, losses, tmp_path, monkeypatch):
     mlflow = pytest.importorskip("mlflow")

@@ -54,7 +54,7 @@ def measure_stream_once(station, network, source, target, size, folder):
     ]
     ended, interrupted = station.run_children(network, children, [1, 2], 5.0)
     assert (ended.failed, interrupted) == ({}, None)
-    return json.loads(Path(result).read_text()), ended.carried
+    return json.loads(Path(result).read_text()), ended.link_traffic
 
 
 @pytest.mark.parametrize(("rate", "mtu"), [(100e6, "1500 B"), (400e6, "1500 B"), (200e6, None)])

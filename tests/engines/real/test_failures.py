@@ -28,6 +28,7 @@ def run(main, services: int = 1) -> None:
     RealEngine().run(main, load_cluster("ethernet-1g"), workers=2, services=places)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("others", ["all_reduce", "sleep"])
 @pytest.mark.parametrize(
     ("how", "says"),
@@ -87,6 +88,7 @@ def test_signal_handlers_and_environment_are_restored():
     assert changed <= {"PYTEST_CURRENT_TEST"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("target", [pytest.param("program", marks=pytest.mark.slow), "terminal"])
 def test_ctrl_c_returns_partial_record(target):
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}

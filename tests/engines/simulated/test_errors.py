@@ -128,6 +128,7 @@ CASES = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("text", "kind", "at", "words"), CASES.values(), ids=CASES)
 def test_message_names_ranks_lines_and_cause(text, kind, at, words, simulate, tmp_path):
     with pytest.raises(kind) as caught:

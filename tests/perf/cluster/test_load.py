@@ -315,6 +315,7 @@ def clusters(draw):
     )
 
 
+@pytest.mark.extended
 @settings(max_examples=50)
 @given(clusters())
 def test_dumped_clusters_load_back_equal(cluster):

@@ -83,6 +83,7 @@ class MixedDtypeTask(Task):
         return ShardedBatches(inputs, inputs, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("workers", [2, 3, 5, 16])
 @pytest.mark.parametrize("text", STRATEGIES)
 def test_workers_agree_with_mixed_dtypes_and_unused_parameter(text, workers):
@@ -94,6 +95,7 @@ def test_workers_agree_with_mixed_dtypes_and_unused_parameter(text, workers):
     assert not torch.equal(first[1], MixedDtypeModel().some)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("text", STRATEGIES)
 def test_mixed_dtype_run_resumes_exactly(text):
     whole, saved = (train(SIMULATED, parse(text), MixedDtypeTask(), 3, steps=steps) for steps in (4, 2))
@@ -195,6 +197,7 @@ def test_unpacked_tensors_are_views_of_packed_buffer():
     assert not any(view.any() for view in views)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dtype", HALF_DTYPES)
 @pytest.mark.parametrize("text", STRATEGIES)
 def test_half_precision_model_learns(text, dtype):

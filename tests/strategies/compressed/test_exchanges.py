@@ -20,6 +20,7 @@ def simulated_and_predicted(settings, cluster, workers):
     return step_time(record), strategy.cost(task_workload(task), Placement(cluster, workers), batch).step_time
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("exchange", ["ring", "halving_doubling", "tree", "hierarchical"])
 @pytest.mark.parametrize("settings", ["bucket_size=270kB", "overlap=false,bucket_size=none"])
 @pytest.mark.parametrize("workers", [2, 4])
@@ -36,6 +37,7 @@ def test_step_time_matches_cost_model_on_multi_device_nodes(exchange, per_node, 
     assert simulated == pytest.approx(said, rel=1e-2)
 
 
+@pytest.mark.extended
 def test_hierarchical_beats_ring_on_multi_device_nodes():
     steps = {
         exchange: simulated_and_predicted(f"overlap=false,bucket_size=270kB,exchange={exchange}", make_cluster(4), 16)[
@@ -46,6 +48,7 @@ def test_hierarchical_beats_ring_on_multi_device_nodes():
     assert steps["hierarchical"] < steps["ring"]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("algorithm", [None, "ring", "halving_doubling", "recursive_doubling", "tree"])
 @pytest.mark.parametrize("settings", ["bucket_size=270kB", "overlap=false,bucket_size=none"])
 @pytest.mark.parametrize("workers", [3, 4])

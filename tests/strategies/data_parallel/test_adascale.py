@@ -137,6 +137,7 @@ def test_ranks_and_microbatches_give_same_gain_and_weights():
         torch.testing.assert_close(mine, other)
 
 
+@pytest.mark.extended
 def test_larger_batch_reaches_same_accuracy_in_fewer_steps():
     small = Trainer(strategy=parse("single"), task=Digits(), steps=240, batch=16)
     expected = ENGINE.run(small, CLUSTER, workers=1).results[0]["metric"]["accuracy"]

@@ -136,6 +136,7 @@ TIME_FORMULAS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("text", TIME_FORMULAS)
 @pytest.mark.parametrize("workers", [2, 3, 8])
 @pytest.mark.parametrize("numel", [1_000, 1_000_003])

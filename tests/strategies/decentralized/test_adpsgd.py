@@ -220,6 +220,7 @@ def slow(node, **override):
     return CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node=node, **override),))})
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text",
     ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:steps_per_average=1,averages_per_step=1"],
@@ -494,6 +495,7 @@ def test_statistics_in_buffers_are_averaged_at_the_end():
             torch.testing.assert_close(after, mean)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("text", "workers"),
     [("adpsgd", 2), ("adpsgd", 5), ("adpsgd:graph=ring,steps_per_average=1", 3), ("adpsgd:averages_per_step=1", 5)],
@@ -552,6 +554,7 @@ class CrashingBatches:
         return self._batches.take(num_samples)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize(("text", "victim"), [("adpsgd", 1), ("adpsgd:graph=ring,steps_per_average=1", 0)])
 def test_a_dead_peer_does_not_stop_the_others(text, victim):

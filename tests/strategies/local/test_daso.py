@@ -199,6 +199,7 @@ def test_more_machines_add_no_time_while_average_is_hidden():
     assert many > 1.5 * few > 0
 
 
+@pytest.mark.extended
 def test_digits_accuracy_matches_synchronous():
     ours, synchronous = (train(text, Digits())[0]["accuracy"] for text in ("daso", "synchronous"))
     assert ours == pytest.approx(synchronous, abs=0.03)

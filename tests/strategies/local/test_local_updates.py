@@ -227,6 +227,7 @@ def test_different_weights_at_the_start_are_detected_on_real_processes():
         RealEngine("cpu").run(StepRunner(parse("local_sgd"), DifferentBufferTask(), 2, 8), CLUSTER, workers=2)
 
 
+@pytest.mark.extended
 def test_counters_survive_a_restart_in_mid_period():
     """Saved after every number of steps: averages come when they would have come."""
     for text in [*ALL, "local_sgd:period=3,warmup=2", "dasgd:period=4,delay=3"]:

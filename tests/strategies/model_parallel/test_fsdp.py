@@ -30,6 +30,7 @@ def decoder():
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text", ["fsdp", "fsdp:dp_shard=4,prefetch=2", "fsdp:cpu_offload=true", "fsdp:dp_shard=4,tp=2"]
 )
@@ -59,6 +60,7 @@ def test_bf16_communication_changes_losses_slightly():
     assert exact["losses"] == pytest.approx(rounded["losses"], rel=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["fsdp:tp=2", "fsdp:tp=2,dp_shard=2"])
 def test_fsdp_with_tp_matches_synchronous_losses(text):
     """This includes weights with three columns, sharded across four ranks."""

@@ -89,6 +89,7 @@ def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=Fals
 # Core properties
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize(("text", "workers"), [("gear", 1), ("gear", 2), ("gear:gears=3", 3), ("gear:gears=3", 2)])
 def test_equal_speeds_equal_plain_sgd(text, workers, momentum):
@@ -206,6 +207,7 @@ def test_bottom_gradient_matches_finite_differences():
     assert applied[1, 2].item() == pytest.approx((found[0] - found[1]) / (2 * step), rel=1e-6)
 
 
+@pytest.mark.extended
 def test_digits_accuracy_matches_sgd():
     def accuracy(text, workers):
         training = Trainer(strategy=parse(text), task=Digits(), steps=100, batch=64)
@@ -248,12 +250,14 @@ def test_balanced_speeds_with_replay_keep_both_gears_busy():
     assert ratio < lock_step
 
 
+@pytest.mark.extended
 def test_measured_speeds_choose_balanced_ratio_and_replay():
     chosen = timed("gear:speeds=measured", 2, fast_cluster())[0]
     given = timed("gear:speeds=1-4,replay=3", 2, fast_cluster())[0]
     assert chosen == pytest.approx(given, rel=1e-9)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("text", "workers"),
     [

@@ -276,6 +276,7 @@ PLANS = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("text", "workers"), PLANS)
 def test_every_plan_matches_single_process_and_predicted_traffic(text, workers):
     """Micro-batches of unequal sizes too, and replicas with unequal shares; float64, so that only rounding differs."""
@@ -390,6 +391,7 @@ def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
     return parse_cluster(tomlkit.dumps(tables))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("text", "workers"),
     [

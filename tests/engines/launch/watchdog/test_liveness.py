@@ -152,6 +152,7 @@ def waits_for_a_process_that_works(until):
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "function", [sleeps_again_and_again, spins, waits_for_a_value, waits_for_any_value, waits_for_a_lock]
 )
@@ -161,6 +162,7 @@ def test_hung_thread_is_reported_idle(function):
     assert loops == (function in (spins, waits_for_a_value, waits_for_any_value))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "function", [sleeps_once, multiplies, counts, counts_words, reads, reads_values, waits_for_a_process_that_works]
 )

@@ -42,6 +42,7 @@ def test_a_rank_that_returns_early_is_named():
     assert isinstance(record, RunRecord) and [len(log.steps) for log in record.logs] == [1, 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "text",
     [
@@ -90,6 +91,7 @@ def test_long_unicode_source_line_is_truncated(tmp_path):
     assert len(str(caught.value)) < 2000
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("how", "says"),
     [
@@ -106,12 +108,14 @@ def test_a_server_that_hangs_is_blamed(how, says):
     assert (caught.value.rank, caught.value.step) == (2, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["computes", "sleeps"])
 def test_a_rank_that_is_slow_is_waited_for(how, capfd):
     assert run(programs.SlowRankProgram(how, 2.5 * TIMEOUT)).results == [2.0, 2.0]
     assert "all other ranks have waited for rank 1 (worker)" in capfd.readouterr().err
 
 
+@pytest.mark.extended
 def test_killing_parent_stops_ranks_and_their_children(tmp_path):
     command = [sys.executable, "-m", "tests.engines.real.killed_run", str(tmp_path)]
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)}

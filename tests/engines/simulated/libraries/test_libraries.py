@@ -11,7 +11,7 @@ import pytest
 
 from tests.torchrun_parity import assert_same_values
 
-pytestmark = [pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(1200)]
 HERE = Path(__file__).parent
 SCRIPTS = {
     "accelerate_loop": "accelerate",

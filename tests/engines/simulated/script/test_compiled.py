@@ -30,6 +30,7 @@ for g in (f, torch.compile(f, backend="aot_eager"), torch.compile(f)):
 """
 
 
+@pytest.mark.extended
 def test_compilation_is_free_and_fused_kernel_counts_once(simulate, capsys):
     """At 1 us per kernel, eager and aot_eager run three kernels and Inductor runs one."""
     # Nothing is compiled on the fake CUDA device.

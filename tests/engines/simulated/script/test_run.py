@@ -28,6 +28,7 @@ def stdout_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
 # --- examples ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_examples_match_expected_output(name, capsys):
     record = simulate_script(str(ROOT / "examples" / f"{name}.py"), [], CLUSTER, 4)
