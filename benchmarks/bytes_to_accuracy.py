@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,13 +22,14 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch, Batches
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.source import DataSource
 from geartrain.training.trainer import Trainer
 
 RATES = (4.0, 2.0, 1.0, 0.5, 0.25, 0.125)
@@ -48,15 +49,15 @@ class PlainDigits(Digits):
     rate: float = 0.1
     own: bool = False
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return nn.Sequential(
                 nn.Flatten(), nn.Linear(64, self.hidden_size), nn.ReLU(), nn.Linear(self.hidden_size, 10)
             )
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         if not self.own:
@@ -72,12 +73,12 @@ class _SiteBatches(ShardedBatches):
     """Batches of one site; all sites have equal weight."""
 
     def __init__(self, *data: Tensor, sites: int, **given: int) -> None:
-        super().__init__(*data, **given)
+        super().__init__(DataSource.from_tensors(*data), **given)
         self._sites = sites
 
     def take(self, num_samples: int | None = None) -> Batch:
         batch = super().take(num_samples)
-        return Batch(batch.inputs, batch.targets, batch.weight / self._sites)
+        return Batch.pair(batch.inputs, batch.targets, batch.weight / self._sites)
 
 
 @dataclass(frozen=True, kw_only=True)

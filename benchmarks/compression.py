@@ -56,17 +56,17 @@ class AlternatingTimer:
         plain = ctx.workers.inner
         add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ddp = nn.parallel.DistributedDataParallel(
-            task.model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
+            task.build_model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
         )
         state = powerSGD_hook.PowerSGDState(plain, RANK, start_powerSGD_iter=2, min_compression_rate=2)
         ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-        optimizer = task.optimizer(ddp.parameters())
+        optimizer = task.build_optimizer(ddp)
         ours = PowerSGD(rank=RANK, bucket_size=BUCKET).bind(ctx, task)
         assert isinstance(ours, TaskWorker) and isinstance(ours.step_hooks, GradientSyncHooks)
 
         def their_step() -> float:
             optimizer.zero_grad()
-            loss = task.loss(ddp, batches.batch)
+            loss = task.batch_loss(ddp, batches.batch)
             loss.backward()
             optimizer.step()
             return loss.item()

@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +24,6 @@ from torch import Tensor, nn
 from geartrain.common.units import format_time, parse_bandwidth, parse_size
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.capture.accounting import charge
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Placement, Star
 from geartrain.perf.compute.compute import OpCost, Roofline
@@ -33,7 +31,10 @@ from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import MeanStep, mean_step
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 from geartrain.training.trainer import Trainer
 
 BAR, FACTOR, BUSY = 0.60, 5.0, 0.80
@@ -81,22 +82,21 @@ class UniformLayers(Task):
     numel: int
     seconds: float
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return nn.Sequential(*(Module(self.numel, self.seconds) for _ in range(self.modules)))
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=1e-3)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=1e-3)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         out: Tensor = model(batch.inputs.sum().requires_grad_())
         return out
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
-
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         numbers = torch.ones(num_workers)
-        return ShardedBatches(numbers, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(numbers, numbers), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 def cluster(workers: int, rate: float, mtu: int) -> Cluster:

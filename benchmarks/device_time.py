@@ -32,7 +32,7 @@ import sys
 import tempfile
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import date
@@ -54,7 +54,6 @@ from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.resnet import resnet18
@@ -64,7 +63,10 @@ from geartrain.perf.compute.profile import DeviceProfile, ProfiledCompute
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 from geartrain.training.trainer import Trainer
 
 BARS = {1: (0.08, 0.15), 2: (0.10, 0.20), 4: (0.10, 0.20)}
@@ -87,21 +89,20 @@ class ResNet18(Task):
     source = "random pictures"
     sample_kind = "pictures"
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return seeded(seed, resnet18)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.01, momentum=0.9)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return F.cross_entropy(model(batch.inputs), batch.targets)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         pictures, labels = torch.rand(2 * batch, 3, 224, 224), torch.randint(1000, (2 * batch,))
-        return ShardedBatches(pictures, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(pictures, labels), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 class TiedGPT2(nn.Sequential):
@@ -121,22 +122,25 @@ class GPT2Small(Task):
     source = "random tokens"
     sample_kind = "sequences"
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         made = seeded(seed, lambda: gpt2(GPT2Size(hidden_size=768, num_layers=12, num_heads=12, seq_len=LENGTH)))
         return TiedGPT2(OrderedDict(made.named_children()))
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(params, lr=1e-4, foreach=True)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(model.parameters(), lr=1e-4, foreach=True)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return F.cross_entropy(model(batch.inputs).flatten(0, 1), batch.targets.flatten())
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         tokens = torch.randint(50_257, (2 * batch, LENGTH + 1))
-        return ShardedBatches(tokens[:, :-1], tokens[:, 1:], rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(tokens[:, :-1], tokens[:, 1:]),
+            rank=rank,
+            num_workers=num_workers,
+            batch=batch,
+            seed=seed,
+        )
 
 
 def seeded(seed: int, make: Callable[[], nn.Module]) -> nn.Module:

@@ -35,7 +35,9 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies.servers.async_sgd import AsyncSGD
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, Service, Task
+from geartrain.training.core.worker import Service
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 DELAYS = (0, 1, 4, 16, 64)
 UPDATES = 2210
@@ -61,22 +63,22 @@ class DigitsSubset(Task):
     rate: float = 0.2
     share: int = 8
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10))
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return F.cross_entropy(model(batch.inputs), batch.targets)
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
         inputs, targets = self.data()
         with torch.no_grad():
             training = F.cross_entropy(model(inputs), targets).item()
-        test = Digits().metric(model)
+        test = Digits().evaluate(model)
         return {"training_loss": training, "test_loss": test["loss"], "accuracy": test["accuracy"]}
 
     def data(self) -> tuple[Tensor, Tensor]:
@@ -100,7 +102,7 @@ class _ResampledBatches:
 
     def take(self, num_samples: int | None = None) -> Batch:
         drawn = torch.randint(len(self._inputs), (num_samples or self._share,), generator=self._generator)
-        return Batch(self._inputs[drawn], self._targets[drawn], self._weight)
+        return Batch.pair(self._inputs[drawn], self._targets[drawn], self._weight)
 
     def state_dict(self) -> dict[str, Any]:
         return {"generator": self._generator.get_state()}
@@ -129,7 +131,7 @@ class TrainAndEvaluate:
             part.step(batches)
             ctx.mark_step(step, "end")
         part.finish()
-        measured = self.task.metric(part.model) if ctx.rank == 0 else {}
+        measured = self.task.evaluate(part.model) if ctx.rank == 0 else {}
         weights = torch.cat([parameter.detach().flatten() for parameter in part.model.parameters()])
         part.close()
         return measured, weights

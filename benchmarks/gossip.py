@@ -21,8 +21,8 @@ from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import ConstantCompute
 from geartrain.perf.trace.log import RunRecord
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch, Batches
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.trainer import Trainer
 
 BAR = 240.0

@@ -22,7 +22,7 @@ import importlib.util
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -44,7 +44,8 @@ from geartrain.perf.compute.compute import Roofline
 from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 PERIOD, SWITCH = 4, 8
@@ -57,8 +58,8 @@ class MlpAdamW(Mlp):
 
     name = "mlp-adamw"
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(params, lr=1e-3)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
 class PreloadedBatches:
@@ -68,7 +69,7 @@ class PreloadedBatches:
         generator = torch.Generator().manual_seed(rank)
         inputs = torch.randn(16, BATCH, WIDTH, generator=generator)
         targets = torch.randint(0, 10, (16, BATCH), generator=generator)
-        self._all = [Batch(x, y, 1.0 / num_workers) for x, y in zip(inputs, targets, strict=True)]
+        self._all = [Batch.pair(x, y, 1.0 / num_workers) for x, y in zip(inputs, targets, strict=True)]
         self._next = 0
 
     def take(self, num_samples: int | None = None) -> Batch:
@@ -88,15 +89,15 @@ class PreloadedBatches:
 def torch_post_local(ctx: Context, group: dist.ProcessGroup) -> Callable[[], float]:
     """Set up PyTorch's post-local SGD so that it averages after the same steps as geartrain."""
     task, batches = Mlp(), PreloadedBatches(ctx.rank, ctx.num_workers)
-    ddp = nn.parallel.DistributedDataParallel(task.model(ctx.seed), process_group=group)
+    ddp = nn.parallel.DistributedDataParallel(task.build_model(ctx.seed), process_group=group)
     state = PostLocalSGDState(group, None, start_localSGD_iter=SWITCH, post_local_gradient_allreduce=False)
     ddp.register_comm_hook(state, post_localSGD_hook)
     averager = PeriodicModelAverager(period=PERIOD, warmup_steps=SWITCH + PERIOD - 1, process_group=group)
-    optimizer = task.optimizer(ddp.parameters())
+    optimizer = task.build_optimizer(ddp)
 
     def step() -> float:
         optimizer.zero_grad()
-        loss = task.loss(ddp, batches.take())
+        loss = task.batch_loss(ddp, batches.take())
         loss.backward()
         optimizer.step()
         averager.average_parameters(ddp.parameters())
@@ -157,8 +158,8 @@ def torchft_diloco(ctx: Context, group: dist.ProcessGroup) -> Callable[[], float
     from torchft.local_sgd import DiLoCo
 
     task, batches = MlpAdamW(), PreloadedBatches(ctx.rank, ctx.num_workers)
-    model = task.model(ctx.seed)
-    inner = task.optimizer(model.parameters())
+    model = task.build_model(ctx.seed)
+    inner = task.build_optimizer(model)
     outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     manager: Any = AveragingManager(group, ctx.num_workers)
     settings: dict[str, Any] = {"pin_memory": False, "use_bucketization": True, "bucket_cap_mb": 64}
@@ -166,7 +167,7 @@ def torchft_diloco(ctx: Context, group: dist.ProcessGroup) -> Callable[[], float
 
     def step() -> float:
         inner.zero_grad()
-        loss = task.loss(model, batches.take())
+        loss = task.batch_loss(model, batches.take())
         loss.backward()
         inner.step()
         return loss.item()

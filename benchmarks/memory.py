@@ -15,7 +15,7 @@ import os
 import resource
 import sys
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -38,13 +38,15 @@ from geartrain.perf.memory import total_bytes
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 BAR = 0.10
 CLUSTER = load_cluster("local")
 
 
+@dataclass(frozen=True)
 class SyntheticTask(Task):
     """A task with one fixed random batch, whose labels match the model's output."""
 
@@ -54,15 +56,12 @@ class SyntheticTask(Task):
     def example(self, samples: int) -> tuple[Tensor, Tensor]:
         """Inputs and labels."""
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return F.cross_entropy(model(batch.inputs).flatten(0, -2), batch.targets.flatten())
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         inputs, targets = self.example(batch // num_workers)
-        return FixedBatches(Batch(inputs, targets, 1 / num_workers))
+        return FixedBatches(Batch.pair(inputs, targets, 1 / num_workers))
 
 
 @dataclass(frozen=True)
@@ -72,7 +71,7 @@ class FixedBatches:
     batch: Batch
 
     def take(self, num_samples: int | None = None) -> Batch:
-        return Batch(self.batch.inputs.clone(), self.batch.targets.clone(), self.batch.weight)
+        return Batch.pair(self.batch.inputs.clone(), self.batch.targets.clone(), self.batch.weight)
 
     def state_dict(self) -> dict[str, Any]:
         return {}
@@ -87,14 +86,14 @@ class ResNet18(SyntheticTask):
 
     name = "resnet18"
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return resnet18()
 
     def example(self, samples: int) -> tuple[Tensor, Tensor]:
         return torch.zeros(samples, 3, 224, 224), torch.zeros(samples, dtype=torch.long)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.01, momentum=0.9)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 
 
 @dataclass(frozen=True)
@@ -104,15 +103,15 @@ class GPT2Small(SyntheticTask):
     length: int
     name = "gpt2"
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return gpt2(GPT2Size(hidden_size=768, num_layers=12, num_heads=12, seq_len=self.length))
 
     def example(self, samples: int) -> tuple[Tensor, Tensor]:
         words = torch.zeros(samples, self.length, dtype=torch.long)
         return words, words.clone()
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(params, lr=1e-4, foreach=True)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(model.parameters(), lr=1e-4, foreach=True)
 
 
 @dataclass(frozen=True)

@@ -41,11 +41,11 @@ from geartrain.models.tasks.digits import Digits
 
 dist.init_process_group("gloo")
 rank, size, task = dist.get_rank(), dist.get_world_size(), Digits()
-model = DistributedDataParallel(task.model(0))
-optimizer, batches = task.optimizer(model.parameters()), task.batches(rank, size, {batch} * size, 0)
+model = DistributedDataParallel(task.build_model(0))
+optimizer, batches = task.build_optimizer(model), task.batches(rank, size, {batch} * size, 0)
 for _ in range(int(sys.argv[1])):
     optimizer.zero_grad()
-    task.loss(model, batches.take()).backward()
+    task.batch_loss(model, batches.take()).backward()
     optimizer.step()
 """
 
@@ -54,11 +54,11 @@ def plain(workers: int, steps: int) -> None:
     """Run every rank's training loop without communication."""
     task = Digits()
     for rank in range(workers):
-        model = task.model(0)
-        optimizer, batches = task.optimizer(model.parameters()), task.batches(rank, workers, BATCH * workers, 0)
+        model = task.build_model(0)
+        optimizer, batches = task.build_optimizer(model), task.batches(rank, workers, BATCH * workers, 0)
         for _ in range(steps):
             optimizer.zero_grad()
-            loss = task.loss(model, batches.take())
+            loss = task.batch_loss(model, batches.take())
             loss.backward()
             optimizer.step()
             loss.item()

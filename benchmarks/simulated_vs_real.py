@@ -40,15 +40,15 @@ def measure(name: str, repeats: int, found: Queue[tuple[TimingTable, float]]) ->
     task, samples = get_task(name), BATCH[name] // 2
     table = measure_table(task, [samples], repeats)
     torch.set_num_threads(1)
-    model = task.model(0)
-    optimizer = task.optimizer(model.parameters())
+    model = task.build_model(0)
+    optimizer = task.build_optimizer(model)
     batches = task.batches(0, 1, samples, 0)
     seconds = []
     for _ in range(repeats + 2):
         batch = batches.take()
         began = time.perf_counter()
         optimizer.zero_grad()
-        task.loss(model, batch).backward()
+        task.batch_loss(model, batch).backward()
         optimizer.step()
         seconds.append(time.perf_counter() - began)
     found.put((table, statistics.stdev(seconds[2:]) / statistics.mean(seconds[2:])))

@@ -23,8 +23,8 @@ from geartrain.analysis.studies.krasulina import Krasulina
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Task
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 from tests.strategies.regression_task import Regression
 

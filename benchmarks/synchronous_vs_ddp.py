@@ -12,7 +12,6 @@ import argparse
 import statistics
 import sys
 import time
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,19 +24,21 @@ from geartrain.engines.real.recording_group import RecordingGroup
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 WIDTH, BATCH, BUCKET = 512, 32, 2**20
 BAR = 1.05
 
 
+@dataclass(frozen=True)
 class Mlp(Task):
     """Six layers of 512: 1.3 million parameters, 5.3 MB of gradients; random data."""
 
     name = "mlp"
     source = "made up"
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng():
             torch.manual_seed(seed)
             layers: list[nn.Module] = []
@@ -45,14 +46,11 @@ class Mlp(Task):
                 layers += [nn.Linear(WIDTH, WIDTH), nn.ReLU()]
             return nn.Sequential(*layers, nn.Linear(WIDTH, 10))
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.01, momentum=0.9)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.cross_entropy(model(batch.inputs), batch.targets)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         return FixedBatches(rank, num_workers)
@@ -63,7 +61,7 @@ class FixedBatches:
 
     def __init__(self, rank: int, num_workers: int) -> None:
         generator = torch.Generator().manual_seed(rank)
-        self.batch = Batch(
+        self.batch = Batch.pair(
             torch.randn(BATCH, WIDTH, generator=generator),
             torch.randint(0, 10, (BATCH,), generator=generator),
             1.0 / num_workers,
@@ -94,16 +92,16 @@ class AlternatingTimer:
         plain = ctx.workers.inner  # DDP uses gloo directly, without tracing
         add_group_to_world(plain, "plain", "gloo", range(ctx.num_workers))
         ddp = nn.parallel.DistributedDataParallel(
-            task.model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
+            task.build_model(ctx.seed), process_group=plain, bucket_cap_mb=BUCKET / 2**20
         )
-        optimizer = task.optimizer(ddp.parameters())
+        optimizer = task.build_optimizer(ddp)
 
         def ours() -> None:
             worker.step(batches)
 
         def theirs() -> float:
             optimizer.zero_grad()
-            loss = task.loss(ddp, batches.batch)
+            loss = task.batch_loss(ddp, batches.batch)
             loss.backward()
             optimizer.step()
             return loss.item()

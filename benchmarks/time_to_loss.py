@@ -17,7 +17,7 @@ import argparse
 import math
 import statistics
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -68,17 +68,18 @@ class DigitsWithLR(Digits):
     rate: float = 0.05
     momentum: float = 0.9
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate, momentum=self.momentum)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum)
 
 
 class SmallCharacters(Characters):
     """Next-byte prediction on source code, with a two-layer GPT-2 of hidden size 64."""
 
     def __init__(self, rate: float) -> None:
+        super().__init__()
         self.rate = rate
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return gpt2(
@@ -93,8 +94,8 @@ class SmallCharacters(Characters):
                 )
             )
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(params, lr=self.rate, betas=(0.9, 0.95), weight_decay=0.1, foreach=True)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(model.parameters(), lr=self.rate, betas=(0.9, 0.95), weight_decay=0.1, foreach=True)
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,6 @@ from .strategies.servers.switchml import SwitchML as SwitchML
 from .training.attach.attach import attach as attach
 from .training.attach.attach import attached as attached
 from .training.core.strategy import Strategy as Strategy
-from .training.core.worker import Task as Task
+from .training.task.definition import Task as Task
 
 __version__: str

@@ -11,7 +11,8 @@ from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, Pendi
 from geartrain.distributed.exchange.schedule import SyncSchedule
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service, Task, Worker
+from geartrain.training.core.worker import Service, Worker
+from geartrain.training.task.definition import Task
 
 PAGE = Path(__file__).parents[1] / "docs" / "decisions.md"
 CONTRACTS = {kind.__name__: (kind,) for kind in (Strategy, Worker, Service, Context, Task, Codec, SyncSchedule)}

@@ -19,8 +19,9 @@ from geartrain.models.tracing.meta_device import check_models_fit
 from geartrain.perf.trace.means import WARMUP_STEPS
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Task, evaluate_metrics
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.definition import Task
+from geartrain.training.task.evaluation import evaluate_metrics
 
 _Value = TypeVar("_Value")
 
@@ -203,6 +204,6 @@ def _make_stopping_targets(task: Task, options: GridOptions) -> StoppingTargets 
 
 def _has_metric(task: Task, seed: int) -> bool:
     try:
-        return bool(evaluate_metrics(task, task.model(seed)))
+        return bool(evaluate_metrics(task, task.build_model(seed)))
     except RunError as error:  # nothing runs yet
         raise TaskError(str(error)) from error

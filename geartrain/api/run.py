@@ -28,7 +28,7 @@ from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 if TYPE_CHECKING:
     from geartrain.analysis.compare.runner import Comparison

@@ -18,7 +18,7 @@ from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 DEFAULT_BATCH_PER_WORKER = 32
 """Default local batch size. The default global batch is this times the run's own worker count."""

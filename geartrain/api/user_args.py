@@ -20,7 +20,7 @@ from geartrain.perf.cluster import Cluster, load_cluster
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import parse, parse_list
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 WorkloadLike = str | Workload | Model | nn.Module
 TaskLike = str | Task

@@ -23,7 +23,9 @@ from geartrain.training.core.options import Count, Momentum, Positive, Proportio
 from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.task_worker import TaskWorker
-from geartrain.training.core.worker import Batch, Batches, Service, StepResult, Task, Worker
+from geartrain.training.core.worker import Service, StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 __all__ = [
     "NoOpHooks",

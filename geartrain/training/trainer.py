@@ -17,8 +17,11 @@ from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS
 from geartrain.training.core.strategy import OnLostWorker, Strategy, check_batch_size, check_supports_meta
-from geartrain.training.core.worker import Batches, Service, StepResult, Task, Worker, evaluate_metrics
+from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.early_stopping import EarlyStoppingMonitor, StoppingTargets, metric_entry, step_entry
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.evaluation import evaluate_metrics
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -132,7 +132,7 @@ def test_failing_metric_keeps_other_results(capsys, workdir):
 @pytest.mark.matrix
 @pytest.mark.parametrize("value", ["None", "0.5", '{"accuracy": "high"}'])
 def test_non_numeric_metric_is_reported(value, capsys, workdir):
-    (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    def metric(self, model): return {value}\n")
+    (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    def evaluate(self, model): return {value}\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
     assert code == 1 and json.loads(out)[0]["steps"] >= 1
     assert "the metric of task 'failing' returned" in err and "return numbers by name" in err

@@ -18,9 +18,9 @@ from geartrain.models.tasks.digits import Digits
 class Own(Digits):
     name = "own"
 
-    def model(self, seed):
+    def build_model(self, seed):
         {in_model}
-        return super().model(seed)
+        return super().build_model(seed)
 
     def batches(self, rank, num_workers, batch, seed):
         if threading.current_thread() is not threading.main_thread():

@@ -122,7 +122,7 @@ class Mine(Digits):
     name = "mine"
 
 class Blind(Digits):
-    def metric(self, model):
+    def evaluate(self, model):
         return {}
 """
 

@@ -13,7 +13,8 @@ from geartrain.perf.step_cost import Traffic
 from geartrain.perf.trace.log import CommOp, RunRecord
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service, Task
+from geartrain.training.core.worker import Service
+from geartrain.training.task.definition import Task
 
 CLUSTER = load_cluster("ethernet-10g")
 MULTI_NIC_CLUSTER = load_cluster("dgx-a100")
@@ -90,12 +91,12 @@ def resume(engine: Engine, strategy: Strategy, task: Task, workers: int, *, step
 
 def plain_loop(task: Task, *, steps: int, batch: int) -> list[Any]:
     """Return the weights after training in a plain PyTorch loop."""
-    model = task.model(0)
-    optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
+    model = task.build_model(0)
+    optimizer = task.build_optimizer(model)
     batches = task.batches(0, 1, batch, seed=3)
     for _ in range(steps):
         optimizer.zero_grad()
-        task.loss(model, batches.take()).backward()
+        task.batch_loss(model, batches.take()).backward()
         optimizer.step()
     return [p.detach() for p in model.parameters()]
 

@@ -1,14 +1,16 @@
 """Small tasks with predictable numerics. They are picklable, so they also run on the real engine."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tasks.digits import Digits
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 
 SHAPES = ((3, 5), (7,), (2, 2, 2), (1,))
 """Parameter shapes with 31 elements in total, which no worker count from 2 to 30 divides."""
@@ -44,22 +46,21 @@ class IntegerGradTask(Task):
 
     awkward: bool = False
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return Coefficients(self.awkward)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.25, momentum=0.5)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=0.25, momentum=0.5)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         # Divide by the count instead of using mean(): weight / count = 1 / batch is exact even for three samples.
         return model(batch.inputs.sum()) / len(batch.inputs)
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
-
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         numbers = 8.0 * torch.arange(-7, 9).float()
-        return ShardedBatches(numbers, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(numbers, numbers), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 class Term(nn.Module):
@@ -86,7 +87,7 @@ class SequentialIntegerGradTask(Task):
 
     awkward: bool = False
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         terms = [Term(factor, nn.Parameter(torch.zeros(shape))) for factor, shape in enumerate(SHAPES, start=1)]
         if self.awkward:
             frozen = nn.Parameter(torch.ones(5), requires_grad=False)
@@ -94,19 +95,18 @@ class SequentialIntegerGradTask(Task):
             terms[0].unused = nn.Parameter(torch.ones(4))
         return nn.Sequential(*terms)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return IntegerGradTask().optimizer(params)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return IntegerGradTask().build_optimizer(model)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return model(batch.inputs)[:, 1].sum() / len(batch.inputs)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         numbers = 8.0 * torch.arange(-7, 9).float()
         inputs = torch.stack([numbers, torch.zeros(len(numbers))], 1)
-        return ShardedBatches(inputs, numbers, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(inputs, numbers), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
     def split_points(self) -> Sequence[str]:
         return tuple(str(index) for index in range(len(SHAPES) + 2 * self.awkward))
@@ -127,26 +127,25 @@ class CurveFitTask(Task):
     rate: float = 0.01
     linear: bool = False
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return nn.Sequential(nn.Linear(3, 7), nn.Tanh(), nn.Linear(7, 2)).to(self.dtype)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         if self.linear:
-            return torch.optim.SGD(params, lr=self.rate, momentum=0.9)
-        return torch.optim.Adam(params, lr=self.rate)
+            return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=0.9)
+        return torch.optim.Adam(model.parameters(), lr=self.rate)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.mse_loss(model(batch.inputs), batch.targets)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         inputs = torch.randn(60, 3, generator=torch.Generator().manual_seed(1)).to(self.dtype)
         targets = torch.stack([inputs.prod(1), inputs.sum(1).sin()], 1)
-        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(inputs, targets), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
     def split_points(self) -> Sequence[str]:
         return ("0", "1", "2")
@@ -162,17 +161,14 @@ class InfiniteLossTask(Task):
     rank: int = 1
     step: int = 2
 
-    def model(self, seed: int) -> nn.Module:
-        return CurveFitTask().model(seed)
+    def build_model(self, seed: int) -> nn.Module:
+        return CurveFitTask().build_model(seed)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return CurveFitTask().optimizer(params)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return CurveFitTask().build_optimizer(model)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return CurveFitTask().loss(model, batch) + batch.targets.amax()
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        return CurveFitTask().batch_loss(model, batch) + batch.targets.amax()
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         return _ExplodingBatches(batch // num_workers, num_workers, self.step if rank == self.rank else -1)
@@ -187,7 +183,7 @@ class _ExplodingBatches:
         if self._left == 0:
             targets = torch.full_like(targets, float("inf"))
         self._left -= 1
-        return Batch(torch.ones(self._samples, 3), targets, 1 / self._num_workers)
+        return Batch.pair(torch.ones(self._samples, 3), targets, 1 / self._num_workers)
 
     def state_dict(self) -> dict[str, int]:
         return {"left": self._left}
@@ -203,5 +199,5 @@ class DigitsWithLR(Digits):
     rate: float = 0.05
     momentum: float = 0.9
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate, momentum=self.momentum)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum)

@@ -46,8 +46,8 @@ def no_waiting_for_the_disk(monkeypatch):
 class DropoutTask(CurveFitTask):
     """Draws random numbers in every step."""
 
-    def model(self, seed):
-        model = super().model(seed)
+    def build_model(self, seed):
+        model = super().build_model(seed)
         return nn.Sequential(model[0], nn.Dropout(0.2), *model[1:])
 
     def split_points(self):

@@ -5,7 +5,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.training.core.worker import Batch, Batches
+from geartrain.training.task.batch import Batch, Batches
 from tests.conformance.tasks import CurveFitTask
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from geartrain.models.tasks.digits import Digits
-from geartrain.training.core.worker import Batch, Batches
+from geartrain.training.task.batch import Batch, Batches
 
 RANK, STEP = 1, 3
 SLOW_STEP_SECONDS = 12.0
@@ -85,7 +85,7 @@ class FaultyBatches(Batches):
         if fault in FAULT_ACTIONS:
             FAULT_ACTIONS[fault]()
         elif fault == "gets NaN":
-            return replace(batch, inputs=torch.full_like(batch.inputs, torch.nan))
+            return replace(batch, data=(torch.full_like(batch.inputs, torch.nan), batch.targets))
         else:
             os.kill(self._task.parent, signal.Signals[fault])
         return batch

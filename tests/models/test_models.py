@@ -114,7 +114,7 @@ def assert_task_has_model_parameters(name):
     """Assert that the task of workload `name` has the real model's parameters, in order."""
     with torch.device("meta"):
         shapes = [(key, p.shape) for key, p in PRESETS[name].model(**defaults(name)).named_parameters()]
-    assert [(key, p.shape) for key, p in get_task(name).model(0).named_parameters()] == shapes
+    assert [(key, p.shape) for key, p in get_task(name).build_model(0).named_parameters()] == shapes
     assert get_workload(name) is get_workload(name)
 
 

@@ -2,13 +2,13 @@
 
 import os
 import signal
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 from tests.conformance.tasks import CurveFitTask
 
 
@@ -23,16 +23,16 @@ class CrashingTask(Task):
     step: int = 5
     number: int = signal.SIGKILL
 
-    def model(self, seed: int) -> nn.Module:
-        return CurveFitTask().model(seed)
+    def build_model(self, seed: int) -> nn.Module:
+        return CurveFitTask().build_model(seed)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return CurveFitTask().optimizer(params)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return CurveFitTask().build_optimizer(model)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return CurveFitTask().loss(model, batch)
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        return CurveFitTask().batch_loss(model, batch)
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
         return {"first": next(model.parameters()).flatten()[0].item()}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:

@@ -4,14 +4,16 @@ A layer of the given width takes 2 width^2 operations per sample forward and 4 w
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.data import ShardedBatches
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ class MLPTask(Task):
     samples: int = 64
     explode: int | None = None
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             parts = OrderedDict()
@@ -45,14 +47,11 @@ class MLPTask(Task):
             parts[f"part{len(self.layers) - 1}"].append(nn.Linear(self.width, 1))
             return nn.Sequential(parts).to(self.dtype)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate, momentum=self.momentum)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.mse_loss(model(batch.inputs), batch.targets)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         generator = torch.Generator().manual_seed(5)
@@ -61,7 +60,9 @@ class MLPTask(Task):
         if self.explode is not None:
             targets[self.explode] = torch.inf
         inputs, targets = inputs.to(self.dtype), targets.to(self.dtype)
-        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(inputs, targets), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
     def split_points(self) -> Sequence[str]:
         return tuple(f"part{index}" for index in range(len(self.layers)))

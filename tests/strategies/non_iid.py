@@ -5,11 +5,12 @@ from dataclasses import dataclass
 import torch
 
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batches
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.source import DataSource
 from geartrain.training.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -24,10 +25,14 @@ class SortedDigits(Digits):
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         whole = super().batches(0, 1, batch, seed)
         assert isinstance(whole, ShardedBatches)
-        inputs, targets = whole._inputs, whole._targets
+        inputs, targets = whole.source.dataset.tensors
         order = torch.argsort(targets, stable=True).chunk(num_workers)[rank]
         dealt = ShardedBatches(
-            inputs[order], targets[order], rank=0, num_workers=1, batch=batch // num_workers, seed=seed
+            DataSource.from_tensors(inputs[order], targets[order]),
+            rank=0,
+            num_workers=1,
+            batch=batch // num_workers,
+            seed=seed,
         )
         return EquallyWeightedBatches(dealt, num_workers)
 
@@ -40,7 +45,7 @@ class EquallyWeightedBatches:
 
     def take(self, num_samples=None):
         batch = self.inner.take(num_samples)
-        return type(batch)(batch.inputs, batch.targets, 1 / self.num_workers)
+        return batch.pair(batch.inputs, batch.targets, 1 / self.num_workers)
 
     def state_dict(self):
         return self.inner.state_dict()

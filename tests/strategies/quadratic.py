@@ -1,6 +1,5 @@
 """A quadratic task with known gradients and per-worker data, and a recorder of its trajectories."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 import torch
@@ -12,7 +11,9 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Service, Task
+from geartrain.training.core.worker import Service
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 
 CLUSTER = load_cluster("ethernet-10g")
 
@@ -43,17 +44,14 @@ class Quadratic(Task):
     spread: float = 1.0
     same: bool = False
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return Point()
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate, momentum=self.momentum, weight_decay=self.decay)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum, weight_decay=self.decay)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return 0.5 * (model.x - batch.inputs).square().sum(1).mean()
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "QuadraticBatches":
         return QuadraticBatches(self, rank)
@@ -71,7 +69,7 @@ class QuadraticBatches:
     def take(self, num_samples: int | None = None) -> Batch:
         inputs = target(self.task, self.rank, self.step).unsqueeze(0)
         self.step += 1
-        return Batch(inputs, inputs, self.task.weights[self.rank])
+        return Batch.pair(inputs, inputs, self.task.weights[self.rank])
 
     def state_dict(self) -> dict[str, int]:
         return {"step": self.step}
@@ -135,11 +133,11 @@ def history(
 def plain_trajectory(task: Quadratic, steps: int, rank: int = 0) -> list[Tensor]:
     """Return one worker's models over a plain training loop without a strategy."""
     model = Point()
-    optimizer = task.optimizer(model.parameters())
+    optimizer = task.build_optimizer(model)
     batches, seen = task.batches(rank, 1, 1, 0), [model.x.detach().clone()]
     for _ in range(steps):
         optimizer.zero_grad()
-        task.loss(model, batches.take()).backward()
+        task.batch_loss(model, batches.take()).backward()
         optimizer.step()
         seen.append(model.x.detach().clone())
     return seen

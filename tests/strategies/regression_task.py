@@ -1,13 +1,14 @@
 """A linear regression on a stream."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.data import ShardedBatches
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 
 
 class Line(nn.Module):
@@ -39,20 +40,26 @@ class Regression(Task):
         """Standard deviations of the features."""
         return torch.logspace(0, -1.5, self.width, dtype=torch.float64)
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return Line(self.width)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.rate)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return 0.5 * (batch.inputs @ model.w - batch.targets).square().mean()
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
         return {"error": 0.5 * (self.sizes * (model.w - 1.0)).square().sum().item()}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         generator = torch.Generator().manual_seed(self.data)
         inputs = torch.randn(self.samples, self.width, generator=generator, dtype=torch.float64) * self.sizes
         noise = self.noise * torch.randn(self.samples, generator=generator, dtype=torch.float64)
-        return ShardedBatches(inputs, inputs.sum(1) + noise, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(inputs, inputs.sum(1) + noise),
+            rank=rank,
+            num_workers=num_workers,
+            batch=batch,
+            seed=seed,
+        )

@@ -23,15 +23,15 @@ class WithOptimizer(IntegerGradTask):
         super().__init__()
         object.__setattr__(self, "kind", kind)
 
-    def optimizer(self, params):
-        return self.kind(params)
+    def build_optimizer(self, model):
+        return self.kind(model.parameters())
 
 
 class TwoTypes(IntegerGradTask):
     """The golden task with a second data type."""
 
-    def model(self, seed):
-        model = super().model(seed)
+    def build_model(self, seed):
+        model = super().build_model(seed)
         model.extra = nn.Parameter(torch.zeros(3, dtype=torch.float64))
         return model
 
@@ -40,12 +40,12 @@ def ddp_loop(task, steps):
     """A `main(ctx)` in which DDP does the work of `synchronous`."""
 
     def main(ctx):
-        model = nn.parallel.DistributedDataParallel(task.model(0), process_group=ctx.workers)
-        optimizer = task.optimizer(model.parameters())
+        model = nn.parallel.DistributedDataParallel(task.build_model(0), process_group=ctx.workers)
+        optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, ctx.num_workers, 8, seed=3)
         for _ in range(steps):
             optimizer.zero_grad()
-            task.loss(model, batches.take()).backward()
+            task.batch_loss(model, batches.take()).backward()
             optimizer.step()
         return [p.detach().clone() for p in model.module.parameters()]
 

@@ -114,8 +114,8 @@ def test_evaluation_takes_time_only_if_charged():
 
 def test_metric_target_respects_lower_is_better():
     class Lossy(Digits):
-        def metric(self, model):
-            return {"loss": super().metric(model)["loss"]}
+        def evaluate(self, model):
+            return {"loss": super().evaluate(model)["loss"]}
 
     assert (
         run("synchronous", StoppingTargets(metric=100.0), task=Lossy(), steps=12).results[0]["time_to_target"]

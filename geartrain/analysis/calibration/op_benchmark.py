@@ -37,7 +37,7 @@ from geartrain.analysis.calibration.recording import (
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 DEFAULT_CACHE_BYTES = 32 << 20

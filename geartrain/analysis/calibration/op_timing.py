@@ -19,7 +19,8 @@ from geartrain.models.tracing.meta_device import check_models_fit
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 
 _WARMUP_STEPS = 2  # not timed: they fault in memory, select kernels and create optimizer state
 
@@ -99,9 +100,9 @@ def measure_table(
 
 
 def _measure(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEntry]:
-    model = task.model(seed=0)
-    optimizer = task.optimizer(model.parameters())
-    data = [task.batches(rank=0, num_workers=1, batch=batch, seed=0).take()]
+    model = task.build_model(seed=0)
+    optimizer = task.build_optimizer(model)
+    data = [task.example_batch(batch)]
 
     def step() -> None:
         _train_step(task, model, optimizer, data[0])
@@ -120,7 +121,7 @@ def _measure(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEn
 
 def _train_step(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> None:
     optimizer.zero_grad()
-    task.loss(model, batch).backward()
+    task.compute_loss(model, batch).mean.backward()
     optimizer.step()
 
 

@@ -18,7 +18,7 @@ import copy
 import itertools
 import statistics
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -41,7 +41,8 @@ from geartrain.perf.compute.profile import HostOverheads
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 _BLOCKS, _HIDDEN_SIZE, _BATCH_SIZE, _EVICTION_NUMEL = 10, 16, 4, 1 << 17  # chosen
@@ -87,7 +88,7 @@ class _ConstantBatches(Batches):
     """A data source that always returns the same batch."""
 
     def __init__(self, samples: int) -> None:
-        self._batch = Batch(torch.ones(samples, _HIDDEN_SIZE), torch.zeros(samples, dtype=torch.long), 1.0)
+        self._batch = Batch.pair(torch.ones(samples, _HIDDEN_SIZE), torch.zeros(samples, dtype=torch.long), 1.0)
 
     def take(self, num_samples: int | None = None) -> Batch:
         return self._batch
@@ -115,7 +116,7 @@ class SmallOpsTask(Task):
     source = "chosen"
     sample_kind = "rows"
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             block = (
@@ -128,13 +129,13 @@ class SmallOpsTask(Task):
             blocks = (copy.deepcopy(module) for _ in range(self.blocks) for module in block)
             return nn.Sequential(nn.Linear(_HIDDEN_SIZE, _HIDDEN_SIZE), *blocks)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return OPTIMIZERS[self.optimizer_kind](params)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return OPTIMIZERS[self.optimizer_kind](model.parameters())
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.cross_entropy(model(batch.inputs), batch.targets)
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
         return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
@@ -221,15 +222,15 @@ def _build_overheads(
 
 def _time_phases(task: SmallOpsTask, device: torch.device, clock: ClockFn) -> dict[Phase, float]:
     """Return the median seconds of forward, backward and update."""
-    model = task.model(0).to(device)
-    optimizer = task.optimizer(model.parameters())
+    model = task.build_model(0).to(device)
+    optimizer = task.build_optimizer(model)
     cpu_batch = task.batches(0, 1, _BATCH_SIZE, 0).take()
-    batch = Batch(cpu_batch.inputs.to(device), cpu_batch.targets.to(device), 1.0)
+    batch = Batch.pair(cpu_batch.inputs.to(device), cpu_batch.targets.to(device), 1.0)
     rows = []
     for _ in range(_STEPS):
         optimizer.zero_grad()
         timestamps = [clock()]
-        loss = task.loss(model, batch)
+        loss = task.compute_loss(model, batch).mean
         synchronize_device(device)
         timestamps.append(clock())
         loss.backward()

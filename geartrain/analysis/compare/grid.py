@@ -18,8 +18,8 @@ from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.trace.means import WARMUP_STEPS
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy, check_batch_size, check_supports_meta
-from geartrain.training.core.worker import Task
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.definition import Task
 
 BASELINE_STEPS = 8
 """Steps of the run on one worker that efficiency is measured against."""

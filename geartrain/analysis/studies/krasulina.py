@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -12,10 +11,12 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 from geartrain.training.trainer import Trainer
 
 STD_DEVS = torch.tensor([0.2, 0.4, 0.6, 0.8, 1.0], dtype=torch.float64)
@@ -69,13 +70,13 @@ class Krasulina(Task):
     samples: int
     data: int = 0
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         return PrincipalDirection(self.data)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return HarmonicDecaySGD([{"params": list(params), "c": self.c}], lr=1.0)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return HarmonicDecaySGD([{"params": list(model.parameters()), "c": self.c}], lr=1.0)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Return a surrogate loss whose gradient is Krasulina's update.
 
         It is |v|^2 / 2, detached, times the negated variance along v.
@@ -84,13 +85,15 @@ class Krasulina(Task):
         squared_projection = (batch.inputs @ v).square()
         return -0.5 * (squared_projection / v.square().sum()).mean() * v.detach().square().sum()
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
         v, q = model.get_parameter("v"), first_principal_component(self.samples, self.data)
         return {"error": 1 - ((v @ q).square() / v.square().sum()).item()}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         rows = gaussian_samples(self.samples, self.data)
-        return ShardedBatches(rows, rows, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(rows, rows), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 def error(*, batch: int, c: float, samples: int, draws: int) -> float:

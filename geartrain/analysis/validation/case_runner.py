@@ -56,7 +56,7 @@ from geartrain.perf.trace.log import RunRecord
 from geartrain.perf.trace.means import mean_step
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 PHASES = ("step_time", "compute", "exposed_communication", "wait")
 CELLS_DIR, RUNS_DIR = "cells", "runs"

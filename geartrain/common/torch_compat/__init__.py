@@ -25,6 +25,7 @@ from geartrain.common.torch_compat.operations import managed_by_fsdp as managed_
 from geartrain.common.torch_compat.operations import meta_flash_attention as meta_flash_attention
 from geartrain.common.torch_compat.operations import record_allocations as record_allocations
 from geartrain.common.torch_compat.operations import run_backward as run_backward
+from geartrain.common.torch_compat.operations import tree_map as tree_map
 from geartrain.common.torch_compat.operations import wait_for_async_tensor as wait_for_async_tensor
 from geartrain.common.torch_compat.operations import without_dispatch as without_dispatch
 from geartrain.common.torch_compat.process_groups import CollectiveBuffers as CollectiveBuffers

@@ -17,6 +17,7 @@ from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.autograd.function import BackwardCFunction
 from torch.profiler import ProfilerActivity, profile
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_map as tree_map
 
 from geartrain.common.torch_compat.compiler import disable_compile
 

@@ -18,6 +18,7 @@ from geartrain.common.usercode.stack_frames import is_user_file, user_traceback
 from geartrain.common.usercode.trust import check_may_run
 
 _T = TypeVar("_T")
+_MODULE_PREFIX = "geartrain_own_"
 
 
 def load_user_class(
@@ -35,7 +36,7 @@ def load_user_class(
         UnknownNameError: If the file defines no such class.
         ConfigurationError: If the file is not trusted; see `geartrain.common.usercode.trust`.
     """
-    module = _import_user_file(path, class_name, description, error)
+    module = import_user_file(path, class_name, description, error)
     obj = getattr(module, class_name, None)
     if isinstance(obj, type) and issubclass(obj, base):
         return obj
@@ -49,7 +50,7 @@ def load_user_class(
 
 def load_user_function(path: Path, name: str, description: str, error: type[ConfigurationError]) -> Callable[..., Any]:
     """Load a callable from a user's Python file. See `load_user_class` for arguments and errors."""
-    module = _import_user_file(path, name, description, error)
+    module = import_user_file(path, name, description, error)
     obj = getattr(module, name, None)
     if callable(obj):
         function: Callable[..., Any] = obj
@@ -60,7 +61,8 @@ def load_user_function(path: Path, name: str, description: str, error: type[Conf
     raise UnknownNameError(f"function in {str(path)!r}", name, candidates)
 
 
-def _import_user_file(path: Path, name: str, description: str, error: type[ConfigurationError]) -> ModuleType:
+def import_user_file(path: Path, name: str, description: str, error: type[ConfigurationError]) -> ModuleType:
+    """Import the user's file that defines `name`. See `load_user_class` for arguments and errors."""
     if not path.is_file():
         raise error(f"there is no file {str(path)!r} to take the {description} {name!r} from")
     check_may_run(str(path), path)
@@ -83,6 +85,13 @@ def _import_user_file(path: Path, name: str, description: str, error: type[Confi
     return module
 
 
+def user_module_path(module_name: str | None) -> Path | None:
+    """Return the file of a module that `import_user_file` loaded, or None for any other module."""
+    if module_name and module_name.startswith(_MODULE_PREFIX):
+        return Path(str(sys.modules[module_name].__file__))
+    return None
+
+
 def _is_defined_in(definition: type | FunctionType, module: ModuleType) -> bool:
     return definition.__module__ == module.__name__
 
@@ -91,7 +100,7 @@ def _is_defined_in(definition: type | FunctionType, module: ModuleType) -> bool:
 def _load_module(path: Path, content_hash: str) -> tuple[ModuleType, tuple[Path, ...]]:
     """Import a file, cached by content hash. Return the module and the other user files that it imported."""
     digest = hashlib.blake2b(str(path).encode(), digest_size=4).hexdigest()
-    module_name = f"geartrain_own_{path.stem}_{digest}"
+    module_name = f"{_MODULE_PREFIX}{path.stem}_{digest}"
     spec = importlib.util.spec_from_file_location(module_name, path)
     if spec is None or spec.loader is None:
         raise ImportError("it is not a Python file")

@@ -25,7 +25,7 @@ from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch
+from geartrain.training.task.batch import Batch
 
 
 def assign_replica_groups(nodes: Sequence[int], *, hierarchical: bool) -> tuple[tuple[int, ...], ...]:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 PartitionMode = Literal["even", "tensors"]
 
@@ -92,7 +92,7 @@ class ShardOptimizer:
         parameters = [nn.Parameter(view) for view in _unflatten(flat, param_shapes)]
         for parameter, view in zip(parameters, _unflatten(gradient, param_shapes), strict=True):
             parameter.grad = view
-        self.optimizer = task.optimizer(parameters)
+        self.optimizer = task.build_optimizer(torch.nn.ParameterList(parameters))
         if isinstance(self.optimizer, torch.optim.LBFGS) or (shapes is None and not _is_elementwise(self.optimizer)):
             raise StrategyError(
                 f"{type(self.optimizer).__name__} does not update element by element; shards cannot be updated apart.\n"

@@ -37,11 +37,13 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.exchange.sharded_optimizer import shard_layout
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Requirements, Roles, Strategy, TrainingEffect
-from geartrain.training.core.worker import Batch, Batches, Service, StepResult, Task, Worker
+from geartrain.training.core.worker import Service, StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 _PUSH, _PULL, _CONTROL, _ACK, _END = 1, 2, 3, 4, 5
 
@@ -150,7 +152,7 @@ def single_server_roles() -> Roles:
 
 def build_flat_model(ctx: Context, task: Task) -> tuple[torch.nn.Module, BucketLayout, Tensor]:
     """Build the model and return it with its one-bucket layout and the flat tensor backing it."""
-    model = task.model(ctx.seed).to(ctx.device)
+    model = task.build_model(ctx.seed).to(ctx.device)
     layout = shard_layout(model, 1, "even")
     return model, layout, flatten_parameters(layout)
 
@@ -249,14 +251,16 @@ class AsyncServerWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
-        batch = batch_to_device(batches.take(), ctx.device)
+        batch = batches.take().to(ctx.device)
         staleness = None if self._history is None else self._history.rewind(self._flat)
-        scaled = Batch(batch.inputs, batch.targets, batch.weight * self._scale)
+        scaled = Batch(batch.data, batch.num_samples, batch.weight * self._scale)
         loss = forward_backward(self._task, self.model, scaled, self._buckets, self._nonfinite_flag)
         self._server.push(self._buckets.flat_buffers[0])
         if self._history is not None:
             self._history.append(self._flat)
-        return StepResult(None if ctx.meta else loss.item(), batch.num_samples, staleness=staleness)
+        return StepResult(
+            None if ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items, staleness=staleness
+        )
 
     def pause(self) -> None:
         self._server.pause()

@@ -26,7 +26,7 @@ from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, add
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.distributed.servers.sync_server_cost import sync_server_step_cost
 from geartrain.training.authoring import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
-from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
 
 _ChunkHandler = Callable[[int], list[dist.Work]]
@@ -70,7 +70,7 @@ class SyncServerWorker(Worker):
 
     def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
         self._ctx, self._task = ctx, task
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         self._partition = partition = ServerPartition.from_model(self.model, partition_fn)
         self._rack = next(r for r in range(partition.num_racks) if ctx.rank in partition.workers(r, ctx.num_workers))
@@ -90,13 +90,13 @@ class SyncServerWorker(Worker):
         self._works += post_recv(self._recv_views[chunk.index], server, self._ctx.everyone, _pull_tag(chunk.index))
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
         wait_all(self._works)
         self._works.clear()
         if self._new_params is not self._flat:
             self._flat.copy_(self._new_params)
-        return StepResult(None if self._ctx.meta else loss.item(), batch.num_samples)
+        return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model.state_dict()}
@@ -119,7 +119,7 @@ class SyncServerService(Service):
 
     def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
         self._ctx, self._step, server = ctx, 0, ctx.rank - ctx.num_workers
-        model = task.model(ctx.seed).to(ctx.device)
+        model = task.build_model(ctx.seed).to(ctx.device)
         self._partition = partition = ServerPartition.from_model(model, partition_fn)
         self._rack = partition.rack_of(server)
         self._workers = partition.workers(self._rack, ctx.num_workers)

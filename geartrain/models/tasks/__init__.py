@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import copyreg
-import functools
+import copy
+import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from pathlib import Path
@@ -13,13 +13,14 @@ from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.common.plugins import PluginRegistry
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.spec_string import parse_int, parse_key_values
-from geartrain.common.usercode.loader import load_user_class
+from geartrain.common.usercode.loader import import_user_file
 from geartrain.models import WORKLOADS, get_workload
 from geartrain.models.tasks.characters import Characters
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tasks.packages_text import PackagesText
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
+from geartrain.training.task.rng import fork_rng
 
 TASKS: Mapping[str, type[Task]] = PluginRegistry(
     {
@@ -42,7 +43,7 @@ def get_task(name: str) -> Task:
 
     Args:
         name: A task name, possibly with options ("digits:hidden_size=1536"); a workload name (a meta-tensor model for
-            simulation); or "path/to/file.py:ClassName" for a user-defined task, constructed without arguments.
+            simulation); or "path/to/file.py:NAME" for a `Task` object, or a function or class that returns one.
 
     Raises:
         UnknownName: If the name is unknown.
@@ -55,9 +56,9 @@ def get_task(name: str) -> Task:
     task_name, _, options = name.partition(":")
     if task_name in TASKS:
         return TASKS[task_name](**_parse_task_options(task_name, options))
-    path, separator, class_name = name.rpartition(":")
+    path, separator, attribute = name.rpartition(":")
     if separator and path.endswith(".py"):
-        return _load_user_task(Path(path), class_name)
+        return _load_user_task(Path(path), attribute)
     raise UnknownNameError("task", name, [*TASKS, *WORKLOADS])
 
 
@@ -82,16 +83,37 @@ def _parse_task_options(name: str, text: str) -> dict[str, Any]:
     return values
 
 
-def _load_user_task(path: Path, class_name: str) -> Task:
-    task_class = load_user_class(path, class_name, Task, "task", TaskError)  # type: ignore[type-abstract]
-    # Other processes cannot import the class, so unpickling loads it from the file again.
-    copyreg.pickle(task_class, functools.partial(_reduce_user_task, f"{path.resolve()}:{class_name}"))
+def _load_user_task(path: Path, name: str) -> Task:
+    with fork_rng(0):  # random data must be the same in every process, and after resuming
+        definitions = vars(import_user_file(path, name, "task", TaskError))
+    if name not in definitions:
+        candidates = [
+            key
+            for key, value in definitions.items()
+            if isinstance(value, Task)
+            or (callable(value) and getattr(value, "__module__", "") == definitions["__name__"])
+        ]
+        raise UnknownNameError(f"task in {str(path)!r}", name, candidates)
+    task, subject = definitions[name], f"{name} of {str(path)!r}"
+    if callable(task):
+        task = _call_task_factory(task, subject)
+    if not isinstance(task, Task):
+        raise TaskError(
+            f"{subject} gives a {type(task).__name__}; name a geartrain.Task or a function that returns one"
+        )
+    if task.name == Task.name:
+        task = copy.copy(task)
+        vars(task)["name"] = path.stem if name == "task" else name
+    return task
+
+
+def _call_task_factory(factory: Callable[[], object], subject: str) -> object:
     try:
-        return task_class()
-    except TypeError as error:
-        raise TaskError(f"{class_name} of {str(path)!r} cannot be made without arguments: {error}") from error
-
-
-def _reduce_user_task(text: str, task: object) -> tuple[Callable[[str], Task], tuple[str]]:
-    """Pickle a user-defined task as its "file.py:ClassName" reference."""
-    return get_task, (text,)
+        inspect.signature(factory).bind()
+    except (TypeError, ValueError) as error:
+        raise TaskError(f"{subject} cannot be called without arguments: {error}") from error
+    try:
+        with fork_rng(0):
+            return factory()
+    except Exception as error:
+        raise TaskError(f"{subject} failed: {type(error).__name__}: {error}") from error

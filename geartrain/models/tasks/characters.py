@@ -6,20 +6,20 @@ import hashlib
 import math
 import sys
 import sysconfig
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
+from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.data import ShardedBatches
+from geartrain.models.tasks.classification import classification_loss, classification_metrics
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.perf.capture.accounting import uncharged
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.definition import Task
 
 _SIZE = GPT2Size(
     hidden_size=128, num_layers=4, num_heads=4, vocab_size=256, seq_len=64, dropout=0.0, tie_embeddings=False
@@ -85,6 +85,7 @@ def _test_sample() -> tuple[Tensor, Tensor]:
     return inputs[chosen], targets[chosen]
 
 
+@dataclass(frozen=True)
 class Characters(Task):
     """Predict the next byte of Python source text.
 
@@ -109,34 +110,21 @@ class Characters(Task):
     sample_kind = "windows"
     static_graph = True
 
-    def model(self, seed: int) -> nn.Module:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(seed)
-            return gpt2(_SIZE)
+    def __post_init__(self) -> None:
+        super().__init__(
+            model=lambda: gpt2(_SIZE),
+            train_data=lambda: TensorDataset(*_windows(_load_corpus()[0])),
+            eval_data=lambda: TensorDataset(*_test_sample()),
+            eval_batch_size=4096,
+            loss=classification_loss,
+            metrics=_byte_metrics,
+            optimizer=lambda model: torch.optim.AdamW(
+                model.parameters(), lr=0.001, betas=(0.9, 0.95), weight_decay=0.1, foreach=True
+            ),
+            split_points=("embedding", *(f"block{index}" for index in range(_SIZE.num_layers)), "norm", "head"),
+        )
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(params, lr=0.001, betas=(0.9, 0.95), weight_decay=0.1, foreach=True)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return F.cross_entropy(model(batch.inputs).flatten(0, 1), batch.targets.flatten())
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        """Return bits per byte, accuracy and loss on 8,192 held-out bytes; empty for a meta model."""
-        device = next(model.parameters()).device
-        if device.type == "meta":
-            return {}
-        inputs, targets = _test_sample()
-        training = model.training
-        with uncharged(), torch.no_grad():
-            logits = model.eval()(inputs.to(device)).cpu().flatten(0, 1)
-            loss = F.cross_entropy(logits, targets.flatten()).item()
-            accuracy = float((logits.argmax(1) == targets.flatten()).float().mean())
-        model.train(training)
-        return {"bits_per_byte": loss / math.log(2), "accuracy": accuracy, "loss": loss}
-
-    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        inputs, targets = _windows(_load_corpus()[0])
-        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
-
-    def split_points(self) -> Sequence[str]:
-        return ("embedding", *(f"block{index}" for index in range(_SIZE.num_layers)), "norm", "head")
+def _byte_metrics(model: nn.Module, batch: Sequence[Tensor]) -> dict[str, float]:
+    metrics = classification_metrics(model, batch)
+    return {"bits_per_byte": metrics["loss"] / math.log(2), **metrics}

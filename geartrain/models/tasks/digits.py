@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -11,12 +10,11 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
+from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.data import ShardedBatches
-from geartrain.perf.capture.accounting import uncharged
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.training.task.definition import Task
 
 _FILE = Path(__file__).with_name("images") / "digits.npz"
 
@@ -62,42 +60,24 @@ class Digits(Task):
     def __post_init__(self) -> None:
         if self.hidden_size < 1:
             raise TaskError(f"digits: hidden_size={self.hidden_size} is not a valid width; give 1 or more")
+        super().__init__(
+            model=lambda: _build_network(self.hidden_size),
+            train_data=lambda: TensorDataset(*_train_test_split()[:2]),
+            eval_data=lambda: TensorDataset(*_train_test_split()[2:]),
+            eval_batch_size=4096,
+            loss=classification_loss,
+            metrics=classification_metrics,
+            optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
+            split_points=("stem", "body", "hidden", "head"),
+        )
 
-    def model(self, seed: int) -> nn.Module:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(seed)
-            return nn.Sequential(
-                OrderedDict(
-                    stem=nn.Sequential(nn.Conv2d(1, 16, 3, padding=1), nn.ReLU()),
-                    body=nn.Sequential(nn.Conv2d(16, 32, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)),
-                    hidden=nn.Sequential(nn.Flatten(), nn.Linear(512, self.hidden_size), nn.ReLU()),
-                    head=nn.Linear(self.hidden_size, 10),
-                )
-            )
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.05, momentum=0.9)
-
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return F.cross_entropy(model(batch.inputs), batch.targets)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        """Return accuracy and mean loss on the 360 test images; empty for a meta model."""
-        device = next(model.parameters()).device
-        if device.type == "meta":
-            return {}
-        _, _, images, labels = _train_test_split()
-        training = model.training
-        with uncharged(), torch.no_grad():
-            logits = model.eval()(images.to(device)).cpu()
-            loss = F.cross_entropy(logits, labels).item()
-            accuracy = int((logits.argmax(1) == labels).sum()) / len(labels)
-        model.train(training)
-        return {"accuracy": accuracy, "loss": loss}
-
-    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        images, labels, _, _ = _train_test_split()
-        return ShardedBatches(images, labels, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
-
-    def split_points(self) -> Sequence[str]:
-        return ("stem", "body", "hidden", "head")
+def _build_network(hidden_size: int) -> nn.Module:
+    return nn.Sequential(
+        OrderedDict(
+            stem=nn.Sequential(nn.Conv2d(1, 16, 3, padding=1), nn.ReLU()),
+            body=nn.Sequential(nn.Conv2d(16, 32, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)),
+            hidden=nn.Sequential(nn.Flatten(), nn.Linear(512, hidden_size), nn.ReLU()),
+            head=nn.Linear(hidden_size, 10),
+        )
+    )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -11,11 +10,10 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
+from torch.utils.data import TensorDataset
 
-from geartrain.models.tasks.data import ShardedBatches
-from geartrain.perf.capture.accounting import uncharged
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.training.task.definition import Task
 
 _FILE = Path(__file__).with_name("packages") / "debian-packages.npz"
 _NUM_WORDS, _NUM_SECTIONS = 3627, 58
@@ -90,40 +88,19 @@ class PackagesText(Task):
 
     sparse: bool = False
 
-    def model(self, seed: int) -> nn.Module:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(seed)
-            return nn.Sequential(
-                OrderedDict(
-                    words=BagOfWordsLayer(_NUM_WORDS, _HIDDEN, self.sparse),
-                    relu=nn.ReLU(),
-                    head=nn.Linear(_HIDDEN, _NUM_SECTIONS),
-                )
-            )
+    def __post_init__(self) -> None:
+        super().__init__(
+            model=lambda: _build_network(self.sparse),
+            train_data=lambda: TensorDataset(*_load_split(_TRAIN)),
+            eval_data=lambda: TensorDataset(*_load_split(_TEST)),
+            eval_batch_size=4096,
+            loss=classification_loss,
+            metrics=classification_metrics,
+            optimizer=lambda model: torch.optim.Adagrad(model.parameters(), lr=0.1, foreach=True),
+            split_points=("words", "relu", "head"),
+        )
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.Adagrad(params, lr=0.1, foreach=True)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return F.cross_entropy(model(batch.inputs), batch.targets)
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        """Return accuracy and mean loss on the 12,757 test packages; empty for a meta model."""
-        device = next(model.parameters()).device
-        if device.type == "meta":
-            return {}
-        bags, sections = _load_split(_TEST)
-        training = model.training
-        with uncharged(), torch.no_grad():
-            logits = model.eval()(bags.to(device)).cpu()
-            loss = F.cross_entropy(logits, sections).item()
-            accuracy = int((logits.argmax(1) == sections).sum()) / len(sections)
-        model.train(training)
-        return {"accuracy": accuracy, "loss": loss}
-
-    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        bags, sections = _load_split(_TRAIN)
-        return ShardedBatches(bags, sections, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
-
-    def split_points(self) -> Sequence[str]:
-        return ("words", "relu", "head")
+def _build_network(sparse: bool) -> nn.Module:
+    words = BagOfWordsLayer(_NUM_WORDS, _HIDDEN, sparse)
+    return nn.Sequential(OrderedDict(words=words, relu=nn.ReLU(), head=nn.Linear(_HIDDEN, _NUM_SECTIONS)))

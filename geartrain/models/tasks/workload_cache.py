@@ -5,7 +5,7 @@ from __future__ import annotations
 from geartrain.models.tasks import TASKS
 from geartrain.models.trace_cache import cached_workload
 from geartrain.perf.workload.spec import Workload
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 
 def cached_task_workload(task: Task, seed: int = 0) -> Workload:
@@ -20,8 +20,4 @@ def cached_task_workload(task: Task, seed: int = 0) -> Workload:
 
         return task_workload(task, seed)
 
-    return (
-        cached_workload(f"task {task.name} {vars(task)}", trace, min_seconds=0.0)
-        if type(task) in TASKS.values()
-        else trace()
-    )
+    return cached_workload(f"task {task!r}", trace, min_seconds=0.0) if type(task) in TASKS.values() else trace()

@@ -20,11 +20,11 @@ from torch import Tensor, nn
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import gradient_hooks, without_dispatch
 from geartrain.models.tasks.backward_recording import GradState, RecordedBackward, record_backward
-from geartrain.models.tasks.data import shard_range
 from geartrain.perf.capture.accounting import OpCostSequence, charge, charge_all
 from geartrain.perf.compute.compute import OpCost, backward_op_cost, forward_op_cost, update_op_cost
 from geartrain.perf.workload.spec import UNUSED, Block, Layer, Workload
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches, shard_range
+from geartrain.training.task.definition import Task
 
 _DTYPES = {"fp64": torch.float64, "fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
@@ -310,7 +310,7 @@ class _MetaBatches(Batches):
     def take(self, num_samples: int | None = None) -> Batch:
         count = self._local_batch_size if num_samples is None else num_samples
         inputs = torch.empty((count, 1), device="meta")
-        return Batch(inputs, inputs, count / self._batch)
+        return Batch.pair(inputs, inputs, count / self._batch)
 
     def state_dict(self) -> dict[str, Any]:
         return {}
@@ -329,33 +329,27 @@ class WorkloadTask(Task):
 
     Use it to estimate step times. It produces no loss values or metrics.
 
-        WorkloadTask(get_workload("resnet50")).model(seed=0)
+        WorkloadTask(get_workload("resnet50")).build_model(seed=0)
     """
 
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
         self.workload, self.recorded, self._shape = workload, recorded, _SharedProxyState(workload)
-        self.name, self.source = workload.name, workload.source  # type: ignore[misc]
+        self.name, self.source = workload.name, workload.source
         compute_dtype = _DTYPES.get(workload.dtype)
         self.compute_dtype = None if compute_dtype == self._shape.dtype else compute_dtype
 
-    def model(self, seed: int) -> ProxyModel:
+    def build_model(self, seed: int) -> ProxyModel:
         return ProxyModel(self._shape, self.recorded)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return ProxySGD(params, self.workload)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return ProxySGD(model.parameters(), self.workload)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         loss: Tensor = model(batch.inputs)
         return loss
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
-
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         return _MetaBatches(rank, num_workers, batch)
-
-    def split_points(self) -> Sequence[str] | None:
-        return None
 
     def sharding_blocks(self, model: nn.Module) -> tuple[Block, ...]:
         return self.workload.blocks

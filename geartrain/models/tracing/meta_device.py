@@ -16,7 +16,7 @@ from geartrain.common.resource_limits import check_memory
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, meta_flash_attention
 from geartrain.perf.capture.constant_folding import ConstantFolder
 from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 StepFn = Callable[[nn.Module, int], Tensor]
 """Function from a meta module and a batch size to a scalar loss."""
@@ -41,9 +41,9 @@ def build_meta_model(task: Task, seed: int = 0) -> nn.Module:
     """
     try:
         with torch.device("meta"), SkipInitMode():
-            return task.model(seed)
+            return task.build_model(seed)
     except Exception:  # an error unrelated to meta tensors is raised again
-        return task.model(seed)
+        return task.build_model(seed)
 
 
 class SkipInitMode(TorchFunctionMode):

@@ -13,7 +13,7 @@ from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import MetaShapeCache
 from geartrain.perf.capture.blocks import block_names, tied_parameter_names
 from geartrain.perf.workload.spec import Block
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 
 def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:

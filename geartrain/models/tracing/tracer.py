@@ -40,7 +40,8 @@ from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.workload.spec import UNUSED, Block, Layer, ParameterSpec, SequenceBlock, TPPair, Workload
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 
 _TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some operations
 
@@ -375,13 +376,16 @@ def trace_workload(
 def task_workload(task: Task, seed: int = 0) -> Workload:
     """Trace a task's model, loss and optimizer into a workload, with blocks from `split_points()`."""
     model = build_meta_model(task, seed)
-    example = task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=seed).take()
+    example = task.example_batch(_TRACE_BATCH_SIZES[0])
 
     def step(meta_module: nn.Module, samples: int) -> Tensor:
         inputs, targets = _meta_batch(example.inputs, samples), _meta_batch(example.targets, samples)
-        return task.loss(meta_module, Batch(inputs, targets, 1.0))
+        return task.compute_loss(meta_module, Batch.pair(inputs, targets, 1.0)).mean
 
-    workload = trace_step(model, step, name=task.name, source=task.source, optimizer=task.optimizer)
+    workload = trace_step(model, step, name=task.name, source=task.source)
+    with MetaShapeCache():
+        meta_model = copy_to_meta(model)
+        workload = _with_update(workload, meta_model, lambda _: task.build_optimizer(meta_model), OpCostCache())
     blocks, _ = pipeline_blocks(task, model)
     tp_pairs, sequence_blocks = task_tp_analysis(task, model)
     return replace(workload, blocks=blocks, tp_pairs=tp_pairs, sequence_blocks=sequence_blocks)
@@ -413,11 +417,13 @@ def task_tp_analysis(task: Task, model: nn.Module) -> TPAnalysis:
     """Return the TP pairs and sequence-parallel blocks of a task's model."""
     meta_module, example = (
         copy_to_meta(model),
-        task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=0).take(),
+        task.example_batch(_TRACE_BATCH_SIZES[0]),
     )
     inputs, targets = (_meta_batch(tensor, _TRACE_BATCH_SIZES[0]) for tensor in (example.inputs, example.targets))
     with MetaShapeCache():
-        return analyze_tensor_parallelism(meta_module, lambda: task.loss(meta_module, Batch(inputs, targets, 1.0)))
+        return analyze_tensor_parallelism(
+            meta_module, lambda: task.compute_loss(meta_module, Batch.pair(inputs, targets, 1.0)).mean
+        )
 
 
 def task_tp_pairs(task: Task, model: nn.Module) -> tuple[TPPair, ...]:
@@ -433,7 +439,7 @@ def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
     Args:
         model: The task's model. Only a meta copy is run.
     """
-    example = task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=0).take()
+    example = task.example_batch(_TRACE_BATCH_SIZES[0])
     return sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
 
 
@@ -441,7 +447,7 @@ def pipeline_blocks(task: Task, model: nn.Module) -> tuple[tuple[Block, ...], bo
     """Return the blocks of a task's model, and whether the model merely calls them in sequence."""
     if blocks := task_blocks(task, model):
         return blocks, True
-    example = task.batches(rank=0, num_workers=1, batch=_TRACE_BATCH_SIZES[0], seed=0).take()
+    example = task.example_batch(_TRACE_BATCH_SIZES[0])
     return module_blocks(model, [example.inputs]), False
 
 

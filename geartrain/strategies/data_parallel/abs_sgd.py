@@ -31,7 +31,6 @@ from geartrain.training.authoring import (
 )
 from geartrain.training.checkpoint.resharding import reshard_residuals
 from geartrain.training.core.backward import (
-    batch_to_device,
     find_nonfinite_flag_param,
     static_graph_region,
     step_optimizer,
@@ -219,11 +218,11 @@ class _GradientAccumulator:
 class _ABSSGDWorker(Worker):
     def __init__(self, strategy: ABSSGD, ctx: Context, task: Task) -> None:
         self._strategy, self._ctx, self._task = strategy, ctx, task
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         parameters = trainable_parameters(self.model)
         self._check_types(parameters)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
-        self._optimizer = task.optimizer(parameters)
+        self._optimizer = task.build_optimizer(torch.nn.ParameterList(parameters))
         for group in self._optimizer.param_groups:
             group["lr"] *= strategy.lr_scale
         self._accumulating, self._in_flight = _GradientAccumulator(parameters), _GradientAccumulator(parameters)
@@ -285,9 +284,9 @@ class _ABSSGDWorker(Worker):
     def _run_microbatch(self, batches: Batches) -> Tensor:
         """Accumulate the gradients of one micro-batch and return its mean loss."""
         size = self._strategy.microbatch_size
-        batch = batch_to_device(batches.take(size), self._ctx.device)
+        batch = batches.take(size).to(self._ctx.device)
         with static_graph_region(self._task, self.model, batch):
-            loss = self._task.loss(self.model, batch)
+            loss = self._task.compute_loss(self.model, batch).mean
             weighted_backward(loss, size)
         detached = loss.detach()
         self._accumulating.flag_nonfinite(self._nonfinite_flag, detached - detached)

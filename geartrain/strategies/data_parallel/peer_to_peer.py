@@ -39,7 +39,7 @@ from geartrain.training.authoring import (
     TrainingLoop,
     Worker,
 )
-from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 
 MAX_PAIRWISE_WORKERS = 1000
@@ -222,7 +222,7 @@ class _ShardedWorker(Stateful, Worker):
 
     def __init__(self, strategy: PeerToPeer, ctx: Context, task: Task) -> None:
         self._strategy, self._ctx, self._task = strategy, ctx, task
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         layout = shard_layout(self.model, ctx.num_workers, "even")
         flat = flatten_parameters(layout)
@@ -237,7 +237,7 @@ class _ShardedWorker(Stateful, Worker):
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
-        batch = batch_to_device(batches.take(), ctx.device)
+        batch = batches.take().to(ctx.device)
         loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
         _exchange(self._strategy, ctx.workers, self._gradients, self._received, _GRADIENT_TAG)
         if self._update is not None:
@@ -245,7 +245,7 @@ class _ShardedWorker(Stateful, Worker):
             self._update.apply()
         local_shard = [self._shards[ctx.rank]] * ctx.num_workers
         _exchange(self._strategy, ctx.workers, local_shard, self._shards, _PARAMETER_TAG)
-        return StepResult(None if ctx.meta else loss.item(), batch.num_samples)
+        return StepResult(None if ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def close(self) -> None:
         self._buckets.close()

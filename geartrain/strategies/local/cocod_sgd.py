@@ -29,7 +29,7 @@ from geartrain.training.authoring import (
     Worker,
 )
 from geartrain.training.core.strategy import Paper
-from geartrain.training.core.worker import Batch, Batches
+from geartrain.training.task.batch import Batch, Batches
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,8 @@ from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.context import Context
 from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Roles, SearchSpace, Strategy
-from geartrain.training.core.worker import Task, Worker
+from geartrain.training.core.worker import Worker
+from geartrain.training.task.definition import Task
 
 CommDtype = Literal["own", "bf16", "fp16"]
 

@@ -16,7 +16,7 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,7 +27,8 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, SearchSpace, Strategy
 from geartrain.training.core.task_worker import TaskWorker
-from geartrain.training.core.worker import Task, Worker
+from geartrain.training.core.worker import Worker
+from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)

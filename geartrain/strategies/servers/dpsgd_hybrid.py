@@ -37,13 +37,8 @@ from geartrain.training.authoring import (
     TrainingLoop,
     Worker,
 )
-from geartrain.training.core.backward import (
-    batch_to_device,
-    find_nonfinite_flag_param,
-    forward_backward,
-    step_optimizer,
-)
-from geartrain.training.core.buckets import GradientBuckets, flatten_parameters, trainable_parameters
+from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward, step_optimizer
+from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
 from geartrain.training.core.strategy import Paper
 
 _SERVING = AsyncServerConfig(grads_per_update=1)
@@ -168,7 +163,7 @@ class _HogwildWorker(Stateful, Worker):
         self._is_leader, self._pulled = machine.rank() == 0, flat  # `_pulled` is u0, used by the leader
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
-        self._optimizer = task.optimizer(trainable_parameters(self.model))
+        self._optimizer = task.build_optimizer(self.model)
         self._server = AsyncServerClient(ctx, self._shared)
         self._steps, self._begun = 0, False
 
@@ -176,7 +171,7 @@ class _HogwildWorker(Stateful, Worker):
         if not self._begun:
             self._node_barrier()  # wait until all have initialized the shared memory
             self._begun = True
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
         self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
         step_optimizer(self._task, self._optimizer)
@@ -184,7 +179,7 @@ class _HogwildWorker(Stateful, Worker):
         self._steps += 1
         if self._steps % self._period == 0:
             self._exchange()
-        return StepResult(None if self._ctx.meta else loss.item(), batch.num_samples)
+        return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def _node_barrier(self) -> None:
         """Wait for all workers of this machine, so that none is writing to the shared model."""

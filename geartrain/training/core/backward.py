@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
@@ -16,7 +15,9 @@ from geartrain.perf.capture.accounting import charge, repeated_region, uncharged
 from geartrain.perf.compute.offload import host_update_cost
 from geartrain.training.core.buckets import GradientBuckets
 from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
-from geartrain.training.core.worker import Batch, Task, iter_microbatches
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 
 class GradientSink(Protocol):
@@ -27,11 +28,6 @@ class GradientSink(Protocol):
     def flush(self) -> None: ...
 
 
-def batch_to_device(batch: Batch, device: torch.device) -> Batch:
-    """Return `batch` with its tensors moved to `device`."""
-    return Batch(batch.inputs.to(device), batch.targets.to(device), batch.weight)
-
-
 def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "") -> AbstractContextManager[None]:
     """Return a context manager that marks forward and backward as identical in every step.
 
@@ -40,7 +36,7 @@ def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "
     Args:
         tag: Distinguishes passes within a step that run different operations.
     """
-    return repeated_region(model, batch.inputs.shape, batch.targets.shape, tag) if task.static_graph else nullcontext()
+    return repeated_region(model, batch.shapes, tag) if task.static_graph else nullcontext()
 
 
 def step_optimizer(task: Task, optimizer: Optimizer) -> None:
@@ -74,7 +70,7 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
 
 def forward_backward(
     task: Task, model: nn.Module, batch: Batch, buckets: GradientBuckets, nonfinite_flag: nn.Parameter
-) -> Tensor:
+) -> BatchLoss:
     """Run forward and backward, leaving this worker's weighted gradient in `buckets`.
 
         g_i = weight_i * d(mean loss of worker i)/dw
@@ -86,11 +82,13 @@ def forward_backward(
             `find_nonfinite_flag_param`.
 
     Returns:
-        The mean loss over this worker's samples, as a detached scalar.
+        The detached loss of this worker's samples.
     """
     buckets.begin_step()
     with static_graph_region(task, model, batch):
-        return backward_into_buckets(task.loss(model, batch), batch.weight, buckets, nonfinite_flag)
+        loss = task.compute_loss(model, batch)
+        backward_into_buckets(loss.mean, loss.weight, buckets, nonfinite_flag)
+    return loss.detach()
 
 
 def backward_into_buckets(loss: Tensor, weight: float, buckets: GradientSink, nonfinite_flag: nn.Parameter) -> Tensor:
@@ -108,24 +106,14 @@ def weighted_backward(loss: Tensor, weight: float) -> None:
     run_backward(loss, torch.full_like(loss, weight))
 
 
-def accumulate_gradients(task: Task, model: nn.Module, batch: Batch, num_microbatches: int = 1) -> Tensor:
+def accumulate_gradients(task: Task, model: nn.Module, batch: Batch, num_microbatches: int = 1) -> BatchLoss:
     """Accumulate the weighted gradients of `batch` over micro-batches and return the detached mean loss."""
-    microbatches, losses = list(iter_microbatches(batch, num_microbatches)), list[Tensor]()
-    for microbatch in microbatches:
-        loss = task.loss(model, microbatch)
-        run_backward(loss, torch.full_like(loss, microbatch.weight))
+    losses = []
+    for microbatch in batch.split(num_microbatches):
+        loss = task.compute_loss(model, microbatch)
+        weighted_backward(loss.mean, loss.weight)
         losses.append(loss.detach())
-    return mean_loss(microbatches, losses)
-
-
-def mean_loss(microbatches: Sequence[Batch], losses: Sequence[Tensor]) -> Tensor:
-    """Return the mean loss of a batch, given the mean loss of each micro-batch."""
-    if len(microbatches) == 1:
-        return losses[0]
-    total_weight = sum(microbatch.weight for microbatch in microbatches)
-    return torch.stack(
-        [loss * (microbatch.weight / total_weight) for microbatch, loss in zip(microbatches, losses, strict=True)]
-    ).sum()
+    return BatchLoss.combine(losses)
 
 
 def is_nonfinite(nonfinite_flag: Tensor) -> bool:

@@ -17,7 +17,8 @@ from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.options import validate_options
 from geartrain.training.core.strategy_format import format_strategy
 from geartrain.training.core.task_worker import TaskWorker
-from geartrain.training.core.worker import Service, Task, Worker
+from geartrain.training.core.worker import Service, Worker
+from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -190,6 +191,14 @@ class Strategy(ABC):
         `(0, 1)` is the entire batch, for model-parallel workers that all process the same samples.
         """
         return rank, num_workers
+
+    def rng_stream(self, rank: int, num_workers: int) -> int:
+        """Return the index of the random stream from which a worker draws, for example, its dropout masks.
+
+        Workers that repeat the same computation, such as tensor-parallel ranks, must share a stream. All others should
+        have their own.
+        """
+        return self.data_shard(rank, num_workers)[0]
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         """Create this worker's `StepHooks` for `loop`.

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from geartrain.training.core.backward import (
-    batch_to_device,
     find_nonfinite_flag_param,
     is_nonfinite,
     static_graph_region,
@@ -27,7 +26,9 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, iter_microbatches
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 
 class TaskWorker(Worker):
@@ -54,9 +55,9 @@ class TaskWorker(Worker):
         num_microbatches: int | None = None,
     ) -> None:
         self._ctx, self._task, self._next_batch, self._num_microbatches = ctx, task, next_batch, num_microbatches
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag, self._parameters = find_nonfinite_flag_param(self.model), trainable_parameters(self.model)
-        self._optimizer = task.optimizer(self._parameters)
+        self._optimizer = task.build_optimizer(self.model)
         self._batch_weight = 1.0
         self._batch: Batch | None = None  # the current step's batch
         loop = TrainingLoop(
@@ -81,7 +82,7 @@ class TaskWorker(Worker):
         self._hook_handles = [parameter.register_post_accumulate_grad_hook(grad_hook) for parameter in hooked_params]
 
     def step(self, batches: Batches) -> StepResult:
-        batch, step_hooks = batch_to_device(self._next_batch(batches), self._ctx.device), self.step_hooks
+        batch, step_hooks = self._next_batch(batches).to(self._ctx.device), self.step_hooks
         self._batch = batch
         for parameter in self._parameters:
             parameter.grad = None
@@ -107,7 +108,7 @@ class TaskWorker(Worker):
 
     def _forward_backward(self, batch: Batch) -> Tensor | None:
         """Compute the gradients and return the mean loss, or None if another worker's last loss was non-finite."""
-        loss = self._task.loss(self.model, batch)
+        loss = self._task.compute_loss(self.model, batch).mean
         if self.step_hooks.defers_updates:
             self.step_hooks.after_forward(self._nonfinite_flag)
             if not self._ctx.meta and is_nonfinite(self._nonfinite_flag):
@@ -126,14 +127,14 @@ class TaskWorker(Worker):
         batch = self._batch
         assert batch is not None, "a step has begun"
         with static_graph_region(self._task, self.model, batch, "again"), torch.enable_grad():
-            weighted_backward(self._task.loss(self.model, batch), batch.weight)
+            weighted_backward(self._task.compute_loss(self.model, batch).mean, batch.weight)
 
     def _accumulate_microbatches(self, batch: Batch, num_microbatches: int) -> Tensor:
         """Run forward and backward on each micro-batch and return the mean loss."""
-        microbatches, total, flag = list(iter_microbatches(batch, num_microbatches)), None, None
+        microbatches, total, flag = batch.split(num_microbatches), None, None
         for microbatch in microbatches:
             self._in_last_microbatch = microbatch is microbatches[-1]
-            loss = self._task.loss(self.model, microbatch)
+            loss = self._task.compute_loss(self.model, microbatch).mean
             detached_loss, fraction = loss.detach(), microbatch.weight / batch.weight
             total = detached_loss * fraction if total is None else total + detached_loss * fraction
             flag = detached_loss - detached_loss if flag is None else flag + (detached_loss - detached_loss)

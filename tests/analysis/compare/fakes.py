@@ -14,7 +14,7 @@ from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.trace.log import BlockedInterval, StepMark
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 from tests.perf.trace.logs import op, rank, record
 
 
@@ -43,23 +43,21 @@ class FakeTimedStrategy(Strategy):
         return Cost(compute=self.time, sent=(Traffic(nbytes=self.nbytes, messages=2),) * placement.num_ranks)
 
 
+@dataclass(frozen=True)
 class DummyTask(Task):
     """A task that is never trained."""
 
     name = "nothing"
     source = "made up"
 
-    def model(self, seed):
+    def build_model(self, seed):
         return nn.Linear(1, 1)
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.1)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.1)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         raise AssertionError
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         raise AssertionError

@@ -114,7 +114,7 @@ def test_bundled_grid_keeps_its_coverage_and_thresholds():
         here = [case for case in emulated if case.grid == grid]
         assert {str(case.strategy) for case in here} == kinds and all(case.judged for case in here)
     for task in {case.task for case in emulated}:
-        assert sum(4 * p.numel() for p in get_task(task).model(0).parameters()) >= 3e6
+        assert sum(4 * p.numel() for p in get_task(task).build_model(0).parameters()) >= 3e6
     slow_link = next(case for case in emulated if case.grid == "slow-link").cluster
     assert slow_link.overrides.links[0].bandwidth == slow_link.topology.link.bandwidth / 10
     slow_device = next(case for case in emulated if case.grid == "slow-device").cluster

@@ -7,8 +7,10 @@ from itertools import pairwise
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tasks.data import ShardedBatches
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 
 
 @dataclass(frozen=True)
@@ -22,29 +24,31 @@ class DeepMLPTask(Task):
     width: int = 5
     poison: int | None = None
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             sizes = [3] + [self.width] * (self.depth - 1)
             layers = [nn.Sequential(nn.Linear(a, self.width), nn.Tanh()) for a in sizes[:-1]]
             return nn.Sequential(*layers, nn.Linear(sizes[-1], 2)).double()
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.Adam(params, lr=0.01)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.Adam(model.parameters(), lr=0.01)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.mse_loss(model(batch.inputs), batch.targets)
 
-    def metric(self, model: nn.Module) -> dict[str, float]:
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
         with torch.no_grad():
-            return {"error": self.loss(model, self.batches(0, 1, 60, 0).take()).item()}
+            return {"error": self.batch_loss(model, self.batches(0, 1, 60, 0).take()).item()}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         inputs = torch.randn(60, 3, generator=torch.Generator().manual_seed(1)).double()
         targets = torch.stack([inputs.prod(1), inputs.sum(1).sin()], 1)
         if self.poison is not None:
             targets[self.poison] = float("inf")
-        return ShardedBatches(inputs, targets, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(inputs, targets), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
     def split_points(self) -> Sequence[str]:
         return tuple(str(index) for index in range(self.depth))
@@ -53,7 +57,7 @@ class DeepMLPTask(Task):
 class PairedLinearTask(DeepMLPTask):
     """Task with two linear layers per block, for tensor parallelism."""
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             sizes = [3] + [self.width] * (self.depth - 1) + [2]
@@ -77,8 +81,8 @@ class NonSequentialModel(nn.Module):
 class TiedWeightsTask(DeepMLPTask):
     """Task whose first and last linear layers share a weight. Requires `width=3`."""
 
-    def model(self, seed: int) -> nn.Module:
-        model = super().model(seed)
+    def build_model(self, seed: int) -> nn.Module:
+        model = super().build_model(seed)
         first, last = model[0][0], nn.Linear(3, 3, bias=False)  # type: ignore[index]
         last.weight = first.weight
         return NonSequentialModel([*[*model][:-1], last])
@@ -86,7 +90,7 @@ class TiedWeightsTask(DeepMLPTask):
     def split_points(self) -> None:
         return None
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return nn.functional.mse_loss(model(batch.inputs)[:, :2], batch.targets)
 
 

@@ -135,10 +135,10 @@ def run_custom_loop(task, zero, samples=(3, 5)):
     """Run a custom loop with gradient accumulation, cleared gradients and an uncharged step."""
 
     def main(ctx):
-        model = task.model(0)
+        model = task.build_model(0)
         if ctx.rank == 1:
             model.get_parameter("a.weight").requires_grad_(False)
-        optimizer = task.optimizer(model.parameters())
+        optimizer = task.build_optimizer(model)
         times = []
         for step in range(3):
             zero(optimizer)
@@ -167,7 +167,7 @@ def test_replay_matches_with_and_without_set_to_none(set_to_none):
 
 def test_gradient_hooks_force_direct_execution():
     def main(ctx, task):
-        model = task.model(0)
+        model = task.build_model(0)
         seen = []
         model.get_parameter("b.weight").register_hook(lambda gradient: seen.append((ctx.clock.now(), gradient.shape)))
         model(torch.empty(2, 1, device="meta")).backward()
@@ -181,8 +181,8 @@ def test_gradient_hooks_force_direct_execution():
 
 def test_replay_matches_direct_run_for_attached_loop():
     def main(ctx, task):
-        model = task.model(0)
-        optimizer = task.optimizer(model.parameters())
+        model = task.build_model(0)
+        optimizer = task.build_optimizer(model)
         with attach(parse("synchronous:bucket_size=200B"), model, optimizer, ctx) as optimizer:
             for _ in range(3):
                 optimizer.zero_grad()
@@ -194,7 +194,7 @@ def test_replay_matches_direct_run_for_attached_loop():
 
 
 def test_removing_gradient_during_backward_raises():
-    model = WorkloadTask(WORKLOAD).model(0)
+    model = WorkloadTask(WORKLOAD).build_model(0)
     first, last = model.get_parameter("a.weight"), model.get_parameter("d.weight")
     for p in (first, last):
         p.grad = torch.empty_like(p)

@@ -51,7 +51,7 @@ def test_workers_get_the_windows_of_the_global_batch():
 
 
 def test_split_points_compose_to_full_model():
-    model, out = TASK.model(0), TASK.batches(0, 1, 2, 0).take().inputs
+    model, out = TASK.build_model(0), TASK.batches(0, 1, 2, 0).take().inputs
     expected = model(out)
     for name in TASK.split_points():
         out = model.get_submodule(name)(out)
@@ -71,19 +71,19 @@ def test_traced_workload_matches_model():
 
 @pytest.mark.slow
 def test_training_reaches_reference_loss():
-    model = TASK.model(0)
-    optimizer, batches = TASK.optimizer(model.parameters()), TASK.batches(0, 1, 16, 0)
-    assert TASK.metric(model)["loss"] == pytest.approx(5.55, abs=0.1)  # log 256
+    model = TASK.build_model(0)
+    optimizer, batches = TASK.build_optimizer(model), TASK.batches(0, 1, 16, 0)
+    assert TASK.evaluate(model)["loss"] == pytest.approx(5.55, abs=0.1)  # log 256
     for _ in range(50):
         optimizer.zero_grad()
-        TASK.loss(model, batches.take()).backward()
+        TASK.batch_loss(model, batches.take()).backward()
         optimizer.step()
-    metric = TASK.metric(model)
+    metric = TASK.evaluate(model)
     # Measured 2.706 with Python 3.11.7; other versions have other text, and other processors add up in another order.
     assert metric["loss"] == pytest.approx(2.71, abs=0.15)
     assert metric["bits_per_byte"] == pytest.approx(metric["loss"] / 0.693147)
     assert list(metric) == ["bits_per_byte", "accuracy", "loss"] and 0.3 < metric["accuracy"] < 0.42
-    assert model.training and TASK.metric(model.to("meta")) == {}
+    assert model.training and TASK.evaluate(model.to("meta")) == {}
 
 
 def test_too_small_corpus_raises(tmp_path, monkeypatch):

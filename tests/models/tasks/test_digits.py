@@ -9,11 +9,11 @@ TASK = Digits()
 
 
 def train(steps, seed=0):
-    model = TASK.model(seed)
-    optimizer, batches = TASK.optimizer(model.parameters()), TASK.batches(0, 1, 64, seed)
+    model = TASK.build_model(seed)
+    optimizer, batches = TASK.build_optimizer(model), TASK.batches(0, 1, 64, seed)
     for _ in range(steps):
         optimizer.zero_grad()
-        TASK.loss(model, batches.take()).backward()
+        TASK.batch_loss(model, batches.take()).backward()
         optimizer.step()
     return model
 
@@ -27,7 +27,7 @@ def test_train_test_split_covers_all_images():
 
 def test_model_is_seeded_and_preserves_global_rng():
     state = torch.random.get_rng_state()
-    first, again, other = (TASK.model(seed).state_dict() for seed in (3, 3, 4))
+    first, again, other = (TASK.build_model(seed).state_dict() for seed in (3, 3, 4))
     assert torch.equal(torch.random.get_rng_state(), state)
     assert all(torch.equal(first[name], again[name]) for name in first)
     assert not torch.equal(first["head.weight"], other["head.weight"])
@@ -35,7 +35,7 @@ def test_model_is_seeded_and_preserves_global_rng():
 
 
 def test_split_points_compose_to_full_model():
-    model, images = TASK.model(0), _train_test_split()[2][:5]
+    model, images = TASK.build_model(0), _train_test_split()[2][:5]
     out = images
     for name in TASK.split_points():
         out = model.get_submodule(name)(out)
@@ -45,9 +45,9 @@ def test_split_points_compose_to_full_model():
 def test_training_reaches_reference_accuracy():
     model = train(200)
     # Measured 0.981; one image is 0.003, and other processors add up in another order.
-    assert TASK.metric(model)["accuracy"] == pytest.approx(0.981, abs=0.02)
+    assert TASK.evaluate(model)["accuracy"] == pytest.approx(0.981, abs=0.02)
     assert model.training
 
 
 def test_meta_model_has_no_metrics():
-    assert TASK.metric(TASK.model(0).to("meta")) == {}
+    assert TASK.evaluate(TASK.build_model(0).to("meta")) == {}

@@ -11,11 +11,11 @@ TASK = PackagesText()
 
 
 def train(task, steps):
-    model = task.model(0)
-    optimizer, batches = task.optimizer(model.parameters()), task.batches(0, 1, 64, 0)
+    model = task.build_model(0)
+    optimizer, batches = task.build_optimizer(model), task.batches(0, 1, 64, 0)
     for _ in range(steps):
         optimizer.zero_grad()
-        task.loss(model, batches.take()).backward()
+        task.batch_loss(model, batches.take()).backward()
         optimizer.step()
     return model
 
@@ -47,7 +47,7 @@ def test_bag_of_words_layer_equals_matmul():
 
 
 def test_split_points_compose_to_full_model():
-    model, out = TASK.model(0), _load_split(2)[0][:5]
+    model, out = TASK.build_model(0), _load_split(2)[0][:5]
     expected = model(out)
     for name in TASK.split_points():
         out = model.get_submodule(name)(out)
@@ -72,5 +72,5 @@ def test_traced_workload_matches_model():
 def test_training_reaches_reference_accuracy():
     model = train(TASK, 300)
     # Measured 0.677; a package is 0.0001, and other processors add up in another order.
-    assert TASK.metric(model)["accuracy"] == pytest.approx(0.677, abs=0.01)
-    assert model.training and TASK.metric(model.to("meta")) == {}
+    assert TASK.evaluate(model)["accuracy"] == pytest.approx(0.677, abs=0.01)
+    assert model.training and TASK.evaluate(model.to("meta")) == {}

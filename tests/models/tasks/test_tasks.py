@@ -9,7 +9,7 @@ from geartrain.models.tasks import TASKS, get_task
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tasks.packages_text import PackagesText
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 USER_TASK_SOURCE = """
 from geartrain.models.tasks.digits import Digits
@@ -63,7 +63,7 @@ def test_invalid_user_task_raises(name, error, words, workdir):
 
 def test_task_options_are_parsed_from_name():
     task = get_task("digits:hidden_size=1536")
-    assert sum(p.numel() for p in task.model(0).parameters()) == 4_810 + 523 * 1536
+    assert sum(p.numel() for p in task.build_model(0).parameters()) == 4_810 + 523 * 1536
     assert get_task("packages-text:sparse=true") == PackagesText(sparse=True)
     assert pickle.loads(pickle.dumps(task)) == task
 

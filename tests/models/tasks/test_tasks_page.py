@@ -23,15 +23,15 @@ def tumours(workdir):
 
 
 def test_the_example_learns(tumours):
-    model = tumours.model(0)
-    optimizer, batches = tumours.optimizer(model.parameters()), tumours.batches(0, 1, 32, 0)
+    model = tumours.build_model(0)
+    optimizer, batches = tumours.build_optimizer(model), tumours.batches(0, 1, 32, 0)
     for _ in range(50):
         optimizer.zero_grad()
-        tumours.loss(model, batches.take()).backward()
+        tumours.batch_loss(model, batches.take()).backward()
         optimizer.step()
     # The page says 0.982; a patient is 0.009, and other processors add up in another order.
-    assert tumours.metric(model)["accuracy"] == pytest.approx(0.982, abs=0.02)
-    assert tumours.metric(model.to("meta")) == {}
+    assert tumours.evaluate(model)["accuracy"] == pytest.approx(0.982, abs=0.02)
+    assert tumours.evaluate(model.to("meta")) == {}
 
 
 def test_example_command_runs(tumours, capsys):

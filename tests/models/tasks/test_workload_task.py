@@ -50,8 +50,8 @@ class RecordingAccount:
 
 def events_of_a_step(task, num_workers=1, batch=8):
     """Return the second step's charges and gradients in order, and any operators that really ran."""
-    events, model = [], task.model(0)
-    optimizer, batches = task.optimizer(model.parameters()), task.batches(0, num_workers, batch, 0)
+    events, model = [], task.build_model(0)
+    optimizer, batches = task.build_optimizer(model), task.batches(0, num_workers, batch, 0)
     for name, p in model.named_parameters():
         p.register_post_accumulate_grad_hook(lambda p, name=name: events.append(name))
     accounting.set_account(RecordingAccount(events))
@@ -60,7 +60,7 @@ def events_of_a_step(task, num_workers=1, batch=8):
             events.clear()
             optimizer.zero_grad()
             with OpRecorder() as seen:
-                task.loss(model, batches.take()).backward()
+                task.batch_loss(model, batches.take()).backward()
                 optimizer.step()
     finally:
         accounting.set_account(None)
@@ -68,7 +68,7 @@ def events_of_a_step(task, num_workers=1, batch=8):
 
 
 def test_proxy_parameters_match_workload():
-    model = WorkloadTask(WORKLOAD).model(0)
+    model = WorkloadTask(WORKLOAD).build_model(0)
     assert [name for name, _ in model.named_parameters()] == [p.name for p in WORKLOAD.parameters]
     assert [tuple(p.shape) for p in model.parameters()] == [p.shape for p in WORKLOAD.parameters]
     assert all(p.device.type == "meta" for p in model.parameters())
@@ -78,7 +78,7 @@ def test_impossible_parameter_order_raises():
     late = ParameterSpec("late", (1,), 1)
     layers = (Layer(name="a", parameters=(ParameterSpec("a.weight", (1,), 0), late)),)
     with pytest.raises(TaskError, match="'late'"):
-        WorkloadTask(Workload(name="no module", source="chosen", layers=layers)).model(0)
+        WorkloadTask(Workload(name="no module", source="chosen", layers=layers)).build_model(0)
 
 
 def test_charges_and_gradients_come_in_order():
@@ -137,7 +137,7 @@ def test_gradient_order_matches_real_model():
 
 
 def test_gradients_accumulate_and_skip_frozen_parameters():
-    model = WorkloadTask(WORKLOAD).model(0)
+    model = WorkloadTask(WORKLOAD).build_model(0)
     model.get_parameter("a.weight").requires_grad_(False)
     for _ in range(2):
         model(torch.empty(2, 1, device="meta")).backward()
@@ -150,6 +150,6 @@ def test_meta_batches_have_correct_sizes_and_weights():
     taken = [task.batches(rank, 3, 8, 0).take() for rank in range(3)]
     assert [(batch.num_samples, batch.weight) for batch in taken] == [(3, 3 / 8), (3, 3 / 8), (2, 2 / 8)]
     assert task.batches(0, 3, 8, 0).take(5).num_samples == 5
-    assert task.metric(task.model(0)) == {}
+    assert task.evaluate(task.build_model(0)) == {}
     with pytest.raises(TaskError, match="less than one sample"):
         task.batches(0, 9, 8, 0)

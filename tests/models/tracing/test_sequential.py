@@ -50,7 +50,7 @@ class CustomSplitTask(CurveFitTask):
     def split_points(self):
         return self.made[0]
 
-    def model(self, seed):
+    def build_model(self, seed):
         return self.made[1]()
 
 
@@ -68,9 +68,9 @@ class Residual(nn.Module):
 @pytest.mark.parametrize(
     ("cuts", "model"),
     [
-        (("0", "2"), lambda: CurveFitTask().model(0)),
-        (("1", "0", "2"), lambda: CurveFitTask().model(0)),
-        (("0", "1"), lambda: CurveFitTask().model(0)),
+        (("0", "2"), lambda: CurveFitTask().build_model(0)),
+        (("1", "0", "2"), lambda: CurveFitTask().build_model(0)),
+        (("0", "1"), lambda: CurveFitTask().build_model(0)),
         (("first", "second", "last"), Residual),
     ],
 )

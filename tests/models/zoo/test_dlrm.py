@@ -28,7 +28,7 @@ def test_logits_match_hand_calculation():
 
 
 def test_proxy_model_has_dlrm_parameters():
-    names = [name for name, _ in WorkloadTask(get_workload("dlrm-ddp")).model(0).named_parameters()]
+    names = [name for name, _ in WorkloadTask(get_workload("dlrm-ddp")).build_model(0).named_parameters()]
     assert names[:2] == ["bottom.0.weight", "bottom.0.bias"] and names[-1] == "top.8.bias"
     assert len(names) == 2 * 3 + 8 + 2 * 5
 

@@ -7,8 +7,9 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain import Strategy, Task
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.training.authoring import BucketExchange, Paper, Requirements, Size, bucketed_hooks
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.source import DataSource
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,27 +37,27 @@ class Halves(BucketExchange):
         flat.copy_(half)
 
 
+@dataclass(frozen=True)
 class Line(Task):
     """Find the line y = 2 x + 1."""
 
     name = "line"
     source = "an example"
 
-    def model(self, seed):
+    def build_model(self, seed):
         model = nn.Linear(1, 1)
         nn.init.zeros_(model.weight)
         nn.init.zeros_(model.bias)
         return model
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.1)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.1)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return nn.functional.mse_loss(model(batch.inputs), batch.targets)
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         x = torch.linspace(-1, 1, 64).view(-1, 1)
-        return ShardedBatches(x, 2 * x + 1, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(x, 2 * x + 1), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )

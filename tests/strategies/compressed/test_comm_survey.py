@@ -200,7 +200,7 @@ def test_gtop_k_of_the_same_gradients_is_their_top_k():
 )
 def test_all_workers_have_the_same_weights_and_they_changed(text):
     weights = [result["weights"] for result in train(SIMULATED, parse(text), CurveFitTask(), 3)]
-    first = CurveFitTask().model(0).parameters()
+    first = CurveFitTask().build_model(0).parameters()
     assert all(torch.equal(a, b) for other in weights[1:] for a, b in zip(weights[0], other, strict=True))
     assert any(not torch.equal(a, b) for a, b in zip(weights[0], first, strict=True))
 
@@ -493,8 +493,8 @@ def attached_loop(text, steps, saved=None):
 
     def main(ctx):
         task, strategy = IntegerGradTask(), parse(text)
-        model = task.model(ctx.seed)
-        optimizer = task.optimizer(model.parameters())
+        model = task.build_model(ctx.seed)
+        optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, 2, 8, seed=3)
         if saved:
             model.load_state_dict(saved[ctx.rank][2]["model"])
@@ -505,7 +505,7 @@ def attached_loop(text, steps, saved=None):
                 geartrain.attached(optimizer).load_state_dict(saved[ctx.rank][2]["attachment"])
             for _ in range(steps):
                 optimizer.zero_grad()
-                task.loss(model, batches.take()).backward()
+                task.batch_loss(model, batches.take()).backward()
                 optimizer.step()
             inside = optimizer.param_groups[0]["momentum"]
             state = {"model": model, "optimizer": optimizer, "batches": batches}

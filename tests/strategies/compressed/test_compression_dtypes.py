@@ -15,9 +15,10 @@ from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.exchange.all_reduce import AllReduce
 from geartrain.distributed.exchange.compressed_strategy import CODECS
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Task
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, resume, train
@@ -66,21 +67,20 @@ class MixedDtypeTask(Task):
     name = "uneven"
     source = "made for tests"
 
-    def model(self, seed):
+    def build_model(self, seed):
         return MixedDtypeModel()
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.01)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.01)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return model(batch.inputs)
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         inputs = torch.tensor([0.25, 1.0]).repeat(2 * num_workers)
-        return ShardedBatches(inputs, inputs, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(inputs, inputs), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 @pytest.mark.matrix
@@ -110,7 +110,7 @@ class LastIsMatrix(InfiniteLossTask):
 
     name = "last_is_matrix"
 
-    def model(self, seed):
+    def build_model(self, seed):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 2, bias=False))

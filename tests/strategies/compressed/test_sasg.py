@@ -11,7 +11,7 @@ import geartrain
 from geartrain.common.errors import RunError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch
+from geartrain.training.task.batch import Batch
 from tests.strategies.quadratic import CLUSTER, Quadratic, QuadraticBatches, history, target
 
 
@@ -21,7 +21,7 @@ class FullBatchQuadratic(Quadratic):
 
     curvatures: tuple[float, ...] = (1.0, 1.0)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return (batch.targets / 2 * (model.x - batch.inputs).square()).sum()
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> "ConstantBatches":
@@ -31,7 +31,9 @@ class FullBatchQuadratic(Quadratic):
 class ConstantBatches(QuadraticBatches):
     def take(self, num_samples: int | None = None) -> Batch:
         inputs = target(self.task, self.rank, 0).unsqueeze(0)
-        return Batch(inputs, torch.full_like(inputs, self.task.curvatures[self.rank]), self.task.weights[self.rank])
+        return Batch.pair(
+            inputs, torch.full_like(inputs, self.task.curvatures[self.rank]), self.task.weights[self.rank]
+        )
 
 
 UNEQUAL_CURVATURES = FullBatchQuadratic(curvatures=(0.5, 4.0))

@@ -17,7 +17,8 @@ from geartrain.perf.compute.compute import Roofline
 from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.abs_sgd import ABSSGD
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import train
 from tests.conformance.tasks import InfiniteLossTask, IntegerGradTask
@@ -46,19 +47,16 @@ class QuadraticTask(Task):
     name = "bowl"
     source = "made for tests"
 
-    def model(self, seed):
+    def build_model(self, seed):
         model = nn.Module()
         model.x = nn.Parameter(torch.ones(3, dtype=torch.float64))
         return model
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=self.rate)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return self.curvature / 2 * (model.x - batch.inputs).square().sum(1).mean()
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         return CountingBatches(rank, batch)
@@ -74,7 +72,7 @@ class CountingBatches:
         first = torch.arange(self.next, self.next + num_samples, dtype=torch.float64) / 8 % 2 + self.rank
         self.next += num_samples
         inputs = first[:, None].expand(-1, 3)
-        return Batch(inputs, inputs, num_samples / self.batch)
+        return Batch.pair(inputs, inputs, num_samples / self.batch)
 
     def state_dict(self):
         return {"next": self.next}
@@ -178,8 +176,8 @@ def test_one_step_delay_halves_stable_learning_rate():
 class PlainDigits(Digits):
     """Digits without momentum, which works poorly with stale gradients."""
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.2)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.2)
 
 
 def test_reaches_target_loss_before_synchronous():
@@ -228,8 +226,8 @@ def test_nonfinite_loss_and_invalid_options_raise():
             ABSSGD(lr_scale=rate)
 
     class Half(IntegerGradTask):
-        def model(self, seed):
-            return super().model(seed).half()
+        def build_model(self, seed):
+            return super().build_model(seed).half()
 
     with pytest.raises(StrategyError, match="train in float32"):
         train(ENGINE, ABSSGD(), Half(), 2)
@@ -238,7 +236,7 @@ def test_nonfinite_loss_and_invalid_options_raise():
 def test_workers_agree_with_unused_frozen_and_tied_parameters():
     results = train(ENGINE, ABSSGD(microbatch_size=2, max_microbatches=2), IntegerGradTask(awkward=True), 3)
     assert all(map(torch.equal, results[0]["weights"], results[2]["weights"]))
-    assert not torch.equal(results[0]["weights"][0], IntegerGradTask(awkward=True).model(0).tensors[0])
+    assert not torch.equal(results[0]["weights"][0], IntegerGradTask(awkward=True).build_model(0).tensors[0])
 
 
 @pytest.mark.multi

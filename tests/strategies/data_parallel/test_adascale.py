@@ -16,7 +16,8 @@ from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.adascale import AdaScale, GainEstimator
 from geartrain.training.attach.attach import attach, attached
 from geartrain.training.checkpoint.manager import CheckpointConfig, latest_checkpoint
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import plain_loop, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
@@ -41,17 +42,14 @@ class OutputSumTask(Task):
     name = "outputs"
     source = "made for tests"
 
-    def model(self, seed):
+    def build_model(self, seed):
         return nn.Linear(2, 2)
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.1)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.1)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return model(batch.inputs).sum(1).mean()
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         return FixedBatches(self.rows[rank * batch // num_workers : (rank + 1) * batch // num_workers], 1 / num_workers)
@@ -64,7 +62,7 @@ class FixedBatches:
 
     def take(self, num_samples=None):
         inputs = torch.tensor(self.rows, dtype=torch.float32)
-        return Batch(inputs, inputs, self.weight)
+        return Batch.pair(inputs, inputs, self.weight)
 
     def state_dict(self):
         return {}
@@ -205,15 +203,15 @@ def test_attached_loop_with_accumulation_matches_more_workers(accumulation):
 
     def loop(ctx):
         task = CurveFitTask()
-        model = task.model(0)
-        optimizer = task.optimizer(model.parameters())
+        model = task.build_model(0)
+        optimizer = task.build_optimizer(model)
         batches = task.batches(2 * ctx.rank, 4, 8, 0), task.batches(2 * ctx.rank + 1, 4, 8, 0)
         strategy = AdaScale(accumulation=accumulation)
         with attach(strategy, model, optimizer, ctx, num_microbatches=2) as stepper:
             for _ in range(4):
                 stepper.zero_grad()
                 for part in batches:
-                    loss = task.loss(model, part.take())
+                    loss = task.batch_loss(model, part.take())
                     (loss / 2 if accumulation == "mean" else loss).backward()
                 stepper.step()
             here = attached(stepper)
@@ -248,7 +246,7 @@ def test_real_run_matches_simulation():
 
 
 def test_invalid_options_raise():
-    with pytest.raises(StrategyError, match=r"cannot be divided among 8 passes"):
+    with pytest.raises(StrategyError, match=r"cannot be divided among 8 micro-batches"):
         train(ENGINE, AdaScale(num_microbatches=8), IntegerGradTask(), 4)
     with pytest.raises(StrategyError, match="above 0"):
         AdaScale(scale=0.0)

@@ -22,8 +22,8 @@ from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.dear import DeAR
 from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time
-from geartrain.training.core.worker import Task
 from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step, train
@@ -47,23 +47,23 @@ class Deep(Task):
     weight_decay: float = 0.0
     adam: bool = False
 
-    def model(self, seed):
+    def build_model(self, seed):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             sizes = [(3, 9), (9, 7), (7, 11), (11, 2)]
             layers = [layer for size in sizes for layer in (nn.Linear(*size, bias=False), nn.Tanh())]
             return nn.Sequential(*layers[:-1])
 
-    def optimizer(self, params):
+    def build_optimizer(self, model):
         if self.adam:
-            return torch.optim.Adam(params, lr=0.01)
+            return torch.optim.Adam(model.parameters(), lr=0.01)
         settings = {"momentum": self.momentum, "nesterov": self.nesterov, "weight_decay": self.weight_decay}
-        return torch.optim.SGD(params, lr=0.1, **settings)
+        return torch.optim.SGD(model.parameters(), lr=0.1, **settings)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return nn.functional.mse_loss(model(batch.inputs), batch.targets)
 
-    def metric(self, model):
+    def evaluate(self, model):
         return {"sum": sum(float(p.detach().sum()) for p in model.parameters())}
 
     def batches(self, rank, num_workers, batch, seed):
@@ -418,7 +418,7 @@ class OutOfOrderTask(Deep):
         super().__init__(momentum=0.9)
         object.__setattr__(self, "sometimes", sometimes)
 
-    def model(self, seed):
+    def build_model(self, seed):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return OutOfOrderModel(self.sometimes)
@@ -472,8 +472,8 @@ def test_conflicting_options_raise(text, words):
 
 def test_lbfgs_raises():
     class Whole(Deep):
-        def optimizer(self, params):
-            return torch.optim.LBFGS(params)
+        def build_optimizer(self, model):
+            return torch.optim.LBFGS(model.parameters())
 
     with pytest.raises(StrategyError, match="LBFGS looks at all gradients at once"):
         train(SIMULATED, parse("dear"), Whole(), 2, steps=1)

@@ -28,7 +28,7 @@ def test_a_mean_gradient_is_applied_one_step_late_and_none_is_lost():
         assert all(map(torch.equal, x, run.x[0])), "the same weights on all workers"
     assert torch.equal(run.x[0][1], run.x[0][0]), "nothing has come yet"
     point = nn.Parameter(run.x[0][0].clone())
-    optimizer = UNEQUAL.optimizer([point])
+    optimizer = UNEQUAL.build_optimizer(torch.nn.ParameterList([point]))
     for t in range(steps):
         point.grad = run.mean_gradient(t)
         optimizer.step()
@@ -75,12 +75,12 @@ def test_resumes_exactly_from_any_step():
 class TwoTypes(CurveFitTask):
     """Layers of two data types, and a batch that does not divide among three workers."""
 
-    def model(self, seed):
-        model = super().model(seed)
+    def build_model(self, seed):
+        model = super().build_model(seed)
         model[2].double()
         return model
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         hidden = model[1](model[0](batch.inputs)).double()
         return nn.functional.mse_loss(model[2](hidden), batch.targets.double())
 
@@ -89,11 +89,11 @@ class TwoTypes(CurveFitTask):
 @pytest.mark.parametrize("workers", [2, 3, 16])
 def test_handles_unused_parameters_and_mixed_dtypes(task, workers):
     results = train(SimulatedEngine(), parse("pipe_sgd"), task, workers, steps=3, batch=max(8, workers))
-    start = [p for p in task.model(0).parameters()]
+    start = [p for p in task.build_model(0).parameters()]
     for result in results:
         assert all(map(torch.equal, result["weights"], results[0]["weights"]))
     if isinstance(task, IntegerGradTask):
-        name = [name for name, _ in task.model(0).named_parameters()].index("frozen")
+        name = [name for name, _ in task.build_model(0).named_parameters()].index("frozen")
         assert torch.equal(results[0]["weights"][name], start[name])
     else:
         assert not any(map(torch.equal, results[0]["weights"], start))
@@ -123,7 +123,7 @@ def attached(steps, saved=(None, None), **settings):
     """Return both workers' weights and states after a loop with accumulation, clipping and a scheduler."""
 
     def main(ctx):
-        model, batches = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
+        model, batches = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         parts = {"model": model, "optimizer": optimizer, "schedule": schedule, "batches": batches}
@@ -133,7 +133,7 @@ def attached(steps, saved=(None, None), **settings):
                 parts[name].load_state_dict(state)
             for _ in range(steps):
                 for _ in range(2):
-                    (CurveFitTask().loss(model, batches.take()) / 2).backward()
+                    (CurveFitTask().batch_loss(model, batches.take()) / 2).backward()
                 nn.utils.clip_grad_norm_(model.parameters(), 0.05)
                 stepper.step()
                 schedule.step()
@@ -156,7 +156,7 @@ def clone(state):
 
 def reference_loop(steps):
     """Train in one process, applying each clipped gradient a step later and the last one unclipped."""
-    model, batches = CurveFitTask().model(0), [CurveFitTask().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
+    model, batches = CurveFitTask().build_model(0), [CurveFitTask().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
     parameters, last = list(model.parameters()), [None] * 4
@@ -164,7 +164,7 @@ def reference_loop(steps):
         now = [None] * 4
         if t < steps:
             for part in (*batches, *batches):
-                (CurveFitTask().loss(model, part.take()) / 4).backward()
+                (CurveFitTask().batch_loss(model, part.take()) / 4).backward()
             now = [p.grad for p in parameters]
         for parameter, gradient in zip(parameters, last, strict=True):
             parameter.grad = gradient

@@ -15,7 +15,8 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 B, ALPHA = 1.25e9, 50e-6
@@ -36,23 +37,20 @@ class SingleTensorTask(Task):
     def __init__(self, numel):
         self.numel = numel
 
-    def model(self, seed):
+    def build_model(self, seed):
         model = nn.Module()
         model.weight = nn.Parameter(torch.zeros(self.numel, device="meta"))
         return model
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.5)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.5)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return model.weight.sum() * batch.inputs.sum()
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         return RepeatedBatch(
-            Batch(torch.zeros(batch // num_workers), torch.zeros(batch // num_workers), 1 / num_workers)
+            Batch.pair(torch.zeros(batch // num_workers), torch.zeros(batch // num_workers), 1 / num_workers)
         )
 
 
@@ -67,16 +65,16 @@ class LinearStackTask(SingleTensorTask):
     def __init__(self):
         self.numel = 8 * 256 * 256
 
-    def model(self, seed):
+    def build_model(self, seed):
         with torch.device("meta"):
             return nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(8)))
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return model(batch.inputs).sum()
 
     def batches(self, rank, num_workers, batch, seed):
         inputs = torch.empty(batch // num_workers, 256, device="meta")
-        return RepeatedBatch(Batch(inputs, inputs, 1 / num_workers))
+        return RepeatedBatch(Batch.pair(inputs, inputs, 1 / num_workers))
 
 
 class RepeatedBatch:

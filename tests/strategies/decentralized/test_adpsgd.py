@@ -21,7 +21,8 @@ from geartrain.perf.compute.compute import ConstantCompute
 from geartrain.strategies import parse
 from geartrain.strategies.decentralized.adpsgd import ADPSGD, exchange_time
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, run, train
@@ -45,17 +46,14 @@ class QuadraticTask(Task):
     size: int = 6
     pull: float = 1.0
 
-    def model(self, seed):
+    def build_model(self, seed):
         return nn.ParameterList([nn.Parameter(torch.ones(self.size, dtype=torch.float64))])
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=RATE)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=RATE)
 
-    def loss(self, model, batch: Batch):
+    def batch_loss(self, model, batch: Batch):
         return self.pull * ((model[0] - batch.targets) ** 2).sum(1).mean() / 2
-
-    def metric(self, model):
-        return {}
 
     def batches(self, rank, num_workers, batch, seed):
         return Targets(rank, num_workers, batch, self.size)
@@ -70,7 +68,7 @@ class Targets:
 
     def take(self, num_samples=None):
         targets = torch.randn(self._shape, generator=self._random, dtype=torch.float64)
-        return Batch(torch.zeros(len(targets), 1), targets, self._weight)
+        return Batch.pair(torch.zeros(len(targets), 1), targets, self._weight)
 
 
 def histories(strategy, task, workers, steps, start=None, cluster=CLUSTER):
@@ -323,13 +321,13 @@ def test_the_consensus_distance_is_traced():
 class Linear(Digits):
     """Softmax regression on the pixels, which is cheap enough for many workers."""
 
-    def model(self, seed):
+    def build_model(self, seed):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=2.0)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=2.0)
 
 
 def test_random_ring_beats_fixed_ring_at_32_workers():
@@ -470,8 +468,8 @@ def test_nonfinite_loss_raises(text):
 
 def test_statistics_in_buffers_are_averaged_at_the_end():
     class Counting(CurveFitTask):
-        def model(self, seed):
-            model = super().model(seed)
+        def build_model(self, seed):
+            model = super().build_model(seed)
             model.append(nn.BatchNorm1d(2))
             return model
 
@@ -519,8 +517,8 @@ def test_invalid_options_and_mixed_dtypes_raise():
             parse(text)
 
     class Mixed(CurveFitTask):
-        def model(self, seed):
-            model = super().model(seed)
+        def build_model(self, seed):
+            model = super().build_model(seed)
             model[2].double()
             return model
 

@@ -182,7 +182,7 @@ def test_adaptive_delay_hides_latency():
 @pytest.mark.parametrize(("settings", "sent"), [("delay=0", 1), ("delay=2", 2), ("delay=2,theta=0.0", 1)])
 def test_traffic_is_model_plus_update_for_delayed_neighbours(settings, sent):
     record = run(SIMULATED, StepRunner(parse(f"pc_asgd:{settings}"), IntegerGradTask(), 4, 8), 4)
-    size = sum(parameter.nbytes for parameter in IntegerGradTask().model(0).parameters())
+    size = sum(parameter.nbytes for parameter in IntegerGradTask().build_model(0).parameters())
     for log in record.logs:  # after the last step all models are averaged, which is no message
         messages = [op.nbytes for op in log.ops if op.kind == "send"]
         assert messages == [size] * (4 * 2 * sent)

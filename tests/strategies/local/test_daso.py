@@ -115,12 +115,12 @@ def test_models_agree_after_each_epoch(machines):
 @pytest.mark.parametrize("says", [True, False])
 def test_attached_loop_must_report_loss(says):
     def main(ctx):
-        model, batches = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
+        model, batches = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
         with geartrain.attach(parse("daso:steps_per_epoch=2,period=2"), model, optimizer, ctx) as stepper:
             for _ in range(8):
                 stepper.zero_grad()
-                loss = CurveFitTask().loss(model, batches.take())
+                loss = CurveFitTask().batch_loss(model, batches.take())
                 loss.backward()
                 if says:
                     geartrain.attached(stepper).observe(torch.ones(()))

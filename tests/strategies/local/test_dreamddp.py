@@ -53,7 +53,7 @@ def test_each_period_sends_model_once(schedule):
         record = run(SIMULATED, StepRunner(strategy, SequentialIntegerGradTask(), steps=steps, batch=8), 2)
         return sum(op.nbytes for op in record.logs[0].ops)
 
-    size = sum(parameter.nbytes for parameter in SequentialIntegerGradTask().model(0).parameters())
+    size = sum(parameter.nbytes for parameter in SequentialIntegerGradTask().build_model(0).parameters())
     assert sent(10) - sent(4) == 2 * size
 
 
@@ -61,13 +61,13 @@ def test_only_scheduled_layers_are_averaged():
     """Of two layers and a period of 2, the last one goes first."""
 
     def main(ctx):
-        model, batches, seen = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 3, 9, seed=3), []
+        model, batches, seen = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 3, 9, seed=3), []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx) as stepper:
             for _ in range(4):
                 stepper.zero_grad()
                 before = [p.detach().clone() for p in model.parameters()]
-                CurveFitTask().loss(model, batches.take()).backward()
+                CurveFitTask().batch_loss(model, batches.take()).backward()
                 seen.append((before, [p.detach().clone() for p in model.parameters()]))
                 stepper.step()
         return seen
@@ -125,12 +125,12 @@ def loss_and_drift(text):
 
     def main(ctx):
         task = Digits()
-        model, batches, losses, models = task.model(0), task.batches(ctx.rank, 4, 64, seed=0), [], []
-        optimizer = task.optimizer(model.parameters())
+        model, batches, losses, models = task.build_model(0), task.batches(ctx.rank, 4, 64, seed=0), [], []
+        optimizer = task.build_optimizer(model)
         with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
             for number in range(70):
                 stepper.zero_grad()
-                loss = task.loss(model, batches.take())
+                loss = task.batch_loss(model, batches.take())
                 loss.backward()
                 if number >= 60:
                     losses.append(loss.item())

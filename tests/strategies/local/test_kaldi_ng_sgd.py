@@ -10,12 +10,13 @@ from torch import nn
 import geartrain
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import NaturalGradient, OnlineFisher
-from geartrain.training.core.worker import Task
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
@@ -121,22 +122,21 @@ class IllConditionedTask(Task):
 
     rate: float
 
-    def model(self, seed):
+    def build_model(self, seed):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return nn.Linear(8, 3, dtype=torch.float64)
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=self.rate)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return nn.functional.mse_loss(model(batch.inputs), batch.targets)
 
-    def metric(self, model):
-        return {}
-
     def batches(self, rank, num_workers, batch, seed):
-        return ShardedBatches(INPUTS, TARGETS, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(INPUTS, TARGETS), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 def final_loss(text, rate, steps, workers=1):

@@ -123,8 +123,8 @@ def rank_specific_values(size):
 class DifferentInitTask(CurveFitTask):
     """Task whose initial weights differ on every worker."""
 
-    def model(self, seed):
-        model = super().model(seed)
+    def build_model(self, seed):
+        model = super().build_model(seed)
         with torch.no_grad():
             model[0].bias.copy_(rank_specific_values(7))
         return model
@@ -139,8 +139,8 @@ def test_different_weights_at_the_start_are_detected(text):
 class DifferentBufferTask(CurveFitTask):
     """Equal parameters, and a buffer that differs on every worker."""
 
-    def model(self, seed):
-        model = super().model(seed)
+    def build_model(self, seed):
+        model = super().build_model(seed)
         model.register_buffer("drawn", rank_specific_values(1))
         return model
 
@@ -162,8 +162,8 @@ def test_several_models_are_checked_one_by_one():
 class BatchNormTask(CurveFitTask):
     """With batch-norm, whose statistics differ between workers."""
 
-    def model(self, seed):
-        layers = super().model(seed)
+    def build_model(self, seed):
+        layers = super().build_model(seed)
         return nn.Sequential(layers[0], nn.BatchNorm1d(7), layers[2])
 
 
@@ -188,8 +188,8 @@ def test_batch_norm_statistics_and_optimizer_state_stay_local(text):
 class SomeUnused(IntegerGradTask):
     """A parameter that only worker 0 uses, in odd steps, beside frozen, tied and unused ones."""
 
-    def loss(self, model, batch):
-        loss = super().loss(model, batch)
+    def batch_loss(self, model, batch):
+        loss = super().batch_loss(model, batch)
         return loss + model.unused.sum() if batch.inputs[0] > 0 else loss
 
 
@@ -198,7 +198,7 @@ def test_unused_frozen_and_tied_parameters(text):
     results = train(SimulatedEngine(), parse(text), SomeUnused(awkward=True), 2, steps=4)
     for one, other in zip(*(result["weights"] for result in results), strict=True):
         assert torch.equal(one, other)
-    model = IntegerGradTask(awkward=True).model(0)
+    model = IntegerGradTask(awkward=True).build_model(0)
     names = [name for name, _ in model.named_parameters()]
     weights = dict(zip(names, results[0]["weights"], strict=True))
     assert torch.equal(weights["frozen"], torch.ones(5))
@@ -270,12 +270,12 @@ def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
     """Return each worker's weights after a training loop with `attach`."""
 
     def main(ctx):
-        model = CurveFitTask().model(ctx.rank)  # other weights everywhere: those of worker 0 are taken
+        model = CurveFitTask().build_model(ctx.rank)  # other weights everywhere: those of worker 0 are taken
         batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
         with geartrain.attach(parse(text), model, optimizer(model.parameters(), lr=0.1), ctx, **settings) as stepper:
             for _ in range(steps):
                 stepper.zero_grad()
-                CurveFitTask().loss(model, batches.take()).backward()
+                CurveFitTask().batch_loss(model, batches.take()).backward()
                 stepper.step()
         return [p.detach().clone() for p in model.parameters()]
 
@@ -316,14 +316,14 @@ def test_step_before_first_backward_is_no_op(text):
     def main(ctx):
         results = []
         for early in (False, True):
-            model, batches = CurveFitTask().model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
+            model, batches = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
             with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
                 if early:
                     stepper.step()
                 for _ in range(3):
                     stepper.zero_grad()
-                    CurveFitTask().loss(model, batches.take()).backward()
+                    CurveFitTask().batch_loss(model, batches.take()).backward()
                     stepper.step()
                 progress = getattr(geartrain.attached(stepper), "progress", None)
             results.append(([p.detach().clone() for p in model.parameters()], progress))

@@ -15,7 +15,7 @@ from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.memory import total_bytes
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, Placement, train
 from tests.distributed.parallel.pipelines import PairedLinearTask
@@ -119,8 +119,8 @@ def test_invalid_sharding_raises():
         parse("fsdp:tp=4").roles(4)
 
     class OneNumber(type(get_task("digits"))):
-        def model(self, seed):
-            model = super().model(seed)
+        def build_model(self, seed):
+            model = super().build_model(seed)
             model.scale = torch.nn.Parameter(torch.tensor(1.0))
             return model
 

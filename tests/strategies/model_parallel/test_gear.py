@@ -19,7 +19,7 @@ from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.workload.spec import Block
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.gear.planning import GearOptions, GearPlan, GearTimes, make_plan, stage_times
-from geartrain.training.core.worker import Batch
+from geartrain.training.task.batch import Batch
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, predicted_traffic, run, sent_per_step, train
@@ -47,10 +47,10 @@ def close(left, right):
 
 def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=False, train_bottom=True):
     """Train two gears in one process with two optimizers, following the pseudo-code directly."""
-    model = task.model(0)
+    model = task.build_model(0)
     bottom, top = model.part0, model.part1
     slow, fast = (top, bottom) if slow_top else (bottom, top)
-    opt_slow, opt_fast = task.optimizer(slow.parameters()), task.optimizer(fast.parameters())
+    opt_slow, opt_fast = task.build_optimizer(slow), task.build_optimizer(fast)
     batches = task.batches(0, 1, batch, seed=3)
     for _ in range(steps):
         whole, old = batches.take(), copy.deepcopy(bottom)
@@ -62,7 +62,7 @@ def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=Fals
             # A fast bottom lets all micro-batches through at the parameters that it had when the revolution began.
             h = (old if slow_top else bottom)(x)
             features.append(h.detach())
-            loss = task.loss(top, Batch(h, y, 1.0))
+            loss = task.batch_loss(top, Batch.pair(h, y, 1.0))
             if slow_top:
                 old.zero_grad()
                 (loss / ratio).backward()
@@ -81,7 +81,7 @@ def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=Fals
         for _ in range(replay):
             for h, (_, y) in zip(features, rows, strict=True):
                 opt_fast.zero_grad()
-                task.loss(top, Batch(h, y, 1.0)).backward()
+                task.batch_loss(top, Batch.pair(h, y, 1.0)).backward()
                 opt_fast.step()
     return [p.detach() for p in model.parameters()]
 
@@ -107,14 +107,14 @@ class Counting(MLPTask):
 
     seen: ClassVar = {"inputs": [], "targets": []}
 
-    def model(self, seed):
-        model = super().model(seed)
+    def build_model(self, seed):
+        model = super().build_model(seed)
         model.part0.register_forward_pre_hook(lambda _, given: self._note("inputs", given[0]))
         return model
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         self._note("targets", batch.targets)
-        return super().loss(model, batch)
+        return super().batch_loss(model, batch)
 
     def _note(self, what, tensor):
         if not tensor.is_meta:
@@ -147,26 +147,26 @@ def test_updates_follow_speeds_and_use_each_microbatch_once():
 
 def test_frozen_top_gives_bottom_one_full_batch_step():
     task = MLPTask()
-    ours, model = weights("gear:speeds=1-0", task, steps=1), task.model(0)
-    task.loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
-    task.optimizer(model.part0.parameters()).step()
+    ours, model = weights("gear:speeds=1-0", task, steps=1), task.build_model(0)
+    task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
+    task.build_optimizer(model.part0).step()
     assert same(ours, [p.detach() for p in model.parameters()])
 
 
 def test_zero_lr_top_gives_bottom_mean_microbatch_gradient():
     """The top gear updates four times with a learning rate of zero, instead of having speed 0."""
     task = MLPTask()
-    ours, model = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1), task.model(0)
-    task.loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
-    task.optimizer(model.part0.parameters()).step()
+    ours, model = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1), task.build_model(0)
+    task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
+    task.build_optimizer(model.part0).step()
     close(ours, [p.detach() for p in model.parameters()])
 
 
 class FrozenTopTask(MLPTask):
     """The last part, which has a tensor more than the others, has a rate of zero."""
 
-    def optimizer(self, params):
-        params = list(params)
+    def build_optimizer(self, model):
+        params = list(model.parameters())
         return torch.optim.SGD(params, lr=self.rate if len(params) == 2 else 0.0)
 
 
@@ -174,24 +174,26 @@ def test_frozen_bottom_trains_head_on_fixed_features():
     task = MLPTask()
     ours = weights("gear:speeds=0-4", task)
     assert same(ours, reference_loop(task, 4, train_bottom=False))
-    assert same(ours[:2], list(task.model(0).part0.parameters()))
+    assert same(ours[:2], list(task.build_model(0).part0.parameters()))
 
 
 def test_bottom_gradient_matches_finite_differences():
     task, ratio = MLPTask(rate=0.1), 4
-    ours, model = weights("gear:speeds=1-4", task, steps=1), task.model(0)
+    ours, model = weights("gear:speeds=1-4", task, steps=1), task.build_model(0)
     whole = task.batches(0, 1, BATCH, 3).take()
     rows = list(zip(whole.inputs.chunk(ratio), whole.targets.chunk(ratio), strict=True))
     tops = []
-    optimizer = task.optimizer(model.part1.parameters())
+    optimizer = task.build_optimizer(model.part1)
     for x, y in rows:
         tops.append(copy.deepcopy(model.part1).requires_grad_(False))
         optimizer.zero_grad()
-        task.loss(model.part1, Batch(model.part0(x).detach(), y, 1.0)).backward()
+        task.batch_loss(model.part1, Batch.pair(model.part0(x).detach(), y, 1.0)).backward()
         optimizer.step()
 
     def mean_loss():
-        losses = [task.loss(top, Batch(model.part0(x), y, 1.0)) for top, (x, y) in zip(tops, rows, strict=True)]
+        losses = [
+            task.batch_loss(top, Batch.pair(model.part0(x), y, 1.0)) for top, (x, y) in zip(tops, rows, strict=True)
+        ]
         return sum(losses) / ratio
 
     weight = model.part0[0].weight
@@ -343,7 +345,7 @@ def test_linear_scaling_multiplies_the_rate_of_the_slow_gear():
             weights("gear:speeds=1-4", MLPTask(), steps=1),
             weights(f"gear:speeds=1-4,max_scale={scale}", MLPTask(), steps=1),
         )
-        start = list(MLPTask().model(0).part0.parameters())
+        start = list(MLPTask().build_model(0).part0.parameters())
         close(
             [scale * (a - b) for a, b in zip(slow, start, strict=False)],
             [a - b for a, b in zip(scaled, start, strict=False)],

@@ -1,6 +1,5 @@
 """Tests of sequence parallelism: eligible blocks, numerical equivalence, traffic and time."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 import pytest
@@ -10,12 +9,14 @@ from torch.nn import functional as F
 
 from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks.data import ShardedBatches
 from geartrain.perf.memory import peak_bytes_at
 from geartrain.perf.workload.spec import SequenceBlock, TPPair
 from geartrain.perf.workload.tp_sharding import sequence_parallel_blocks, shard_workload
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch, Batches, Task
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.source import DataSource
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run, sent_per_step, train
 from tests.strategies.model_parallel.test_tensor_parallel import model, trace_workload
@@ -99,23 +100,22 @@ class RandomTokensTask(Task):
 
     length: int = 6
 
-    def model(self, seed: int) -> nn.Module:
+    def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             return Decoder(8, 2)
 
-    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.5, momentum=0.9)
+    def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
 
-    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return F.cross_entropy(model(batch.inputs).flatten(0, 1), batch.targets.flatten())
-
-    def metric(self, model: nn.Module) -> dict[str, float]:
-        return {}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         words = torch.randint(11, (32, self.length), generator=torch.Generator().manual_seed(1))
-        return ShardedBatches(words, words.roll(1, 1), rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+        return ShardedBatches(
+            DataSource.from_tensors(words, words.roll(1, 1)), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+        )
 
 
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
@@ -185,8 +185,8 @@ def test_unsharded_block_ends_sequence_parallel_region():
 class PartlyFrozenTask(RandomTokensTask):
     """Task with frozen norms and queries, and a linear layer tied between two blocks."""
 
-    def model(self, seed: int) -> nn.Module:
-        model = super().model(seed)
+    def build_model(self, seed: int) -> nn.Module:
+        model = super().build_model(seed)
         for name, parameter in model.named_parameters():
             parameter.requires_grad_("norm" not in name and "q_proj" not in name)
         model.layers[1].up_proj.weight = model.layers[0].up_proj.weight  # type: ignore[index, union-attr]

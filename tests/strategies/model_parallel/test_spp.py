@@ -294,11 +294,11 @@ def test_every_plan_matches_single_process_and_predicted_traffic(text, workers):
 
 
 def plain_losses(task, *, steps, batch):
-    model, batches, losses = task.model(0), task.batches(0, 1, batch, 3), []
-    optimizer = task.optimizer(model.parameters())
+    model, batches, losses = task.build_model(0), task.batches(0, 1, batch, 3), []
+    optimizer = task.build_optimizer(model)
     for _ in range(steps):
         optimizer.zero_grad()
-        loss = task.loss(model, batches.take())
+        loss = task.batch_loss(model, batches.take())
         loss.backward()
         optimizer.step()
         losses.append(loss.item())
@@ -327,12 +327,12 @@ class PyTorchPipeline:
 
     def __call__(self, ctx):
         task = DeepMLPTask()
-        layers = list(task.model(0).children())
+        layers = list(task.build_model(0).children())
         half = nn.Sequential(*layers[3 * ctx.rank : 3 * ctx.rank + 3])
         stage = PipelineStage(half, ctx.rank, 2, ctx.device, group=ctx.workers)
         kind = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}[self.schedule]
         schedule = kind(stage, 4, loss_fn=nn.functional.mse_loss)
-        optimizer, batches = task.optimizer(half.parameters()), task.batches(0, 1, 16, 3)
+        optimizer, batches = task.build_optimizer(half), task.batches(0, 1, 16, 3)
         for _ in range(4):
             batch = batches.take()
             optimizer.zero_grad()
@@ -451,7 +451,7 @@ def test_identical_workers_are_cached_and_slowest_replica_counts():
 def test_memory_is_full_parameters_plus_stage_state():
     memory = parse("spp:plan=2@0/4@1").cost(task_workload(DeepMLPTask()), Placement(CLUSTER, 2), 16).memory
     stage = 8 * (4 * 30 - 18)  # parameters of the second stage, in float64
-    assert memory["parameters"] == 8 * sum(p.numel() for p in DeepMLPTask().model(0).parameters())
+    assert memory["parameters"] == 8 * sum(p.numel() for p in DeepMLPTask().build_model(0).parameters())
     assert (memory["gradients"], memory["optimizer"]) == (stage, 2 * stage)
 
 
@@ -481,13 +481,13 @@ def test_mid_run_evaluation_sees_all_stages():
         strategy=strategy, task=DeepMLPTask(), steps=4, batch=16, targets=StoppingTargets(evaluate_every=2), seed=3
     )
     result = run(ENGINE, main, 3).results[0]
-    model, batches, found = DeepMLPTask().model(0), DeepMLPTask().batches(0, 1, 16, 3), []
-    optimizer = DeepMLPTask().optimizer(model.parameters())
+    model, batches, found = DeepMLPTask().build_model(0), DeepMLPTask().batches(0, 1, 16, 3), []
+    optimizer = DeepMLPTask().build_optimizer(model)
     for _ in range(4):
         optimizer.zero_grad()
-        DeepMLPTask().loss(model, batches.take()).backward()
+        DeepMLPTask().batch_loss(model, batches.take()).backward()
         optimizer.step()
-        found.append(DeepMLPTask().metric(model)["error"])
+        found.append(DeepMLPTask().evaluate(model)["error"])
     assert [metrics["error"] for _, metrics in result["evaluations"]] == pytest.approx([found[1], found[3]])
     assert result["metric"]["error"] == pytest.approx(found[3])
 

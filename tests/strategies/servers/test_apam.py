@@ -30,13 +30,13 @@ def run(text, task, workers, steps, *, batch=12):
 
 def serial(strategy, task, steps, batch):
     """Return the weights after applying the update rule tensor by tensor, without a server."""
-    model = task.model(0)
+    model = task.build_model(0)
     parameters = list(model.parameters())
     m, v, vhat = ([torch.zeros_like(p) for p in parameters] for _ in range(3))
     batches = task.batches(0, 1, batch, seed=3)
     for k in range(1, steps + 1):
         model.zero_grad()
-        task.loss(model, batches.take()).backward()
+        task.batch_loss(model, batches.take()).backward()
         alpha = strategy.lr / (math.sqrt(k) if strategy.lr_schedule == "inverse_root" else 1)
         if strategy.bias_correction:
             alpha = alpha * math.sqrt(1 - strategy.beta2**k) / (1 - strategy.beta1**k)

@@ -22,7 +22,8 @@ from geartrain.perf.compute.compute import Roofline
 from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.means import mean_step
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
@@ -132,9 +133,9 @@ def test_replaying_gradient_log_reproduces_run_exactly(text, factor, updates):
     workers, batch, task = 5, 17, CurveFitTask()
     gather = parse(text).grads_per_update
     run(text, task, workers, 6, batch=batch, cluster=UNEQUAL, compute=Roofline())
-    model = task.model(0)
+    model = task.build_model(0)
     parameters = list(model.parameters())
-    optimizer, worker = task.optimizer(parameters), task.model(0)
+    optimizer, worker = task.build_optimizer(torch.nn.ParameterList(parameters)), task.build_model(0)
     streams = [task.batches(rank, workers, batch, 0) for rank in range(workers)]
     versions = [flat(parameters)]
     for t, (used, after) in enumerate(updates, start=1):
@@ -142,7 +143,7 @@ def test_replaying_gradient_log_reproduces_run_exactly(text, factor, updates):
             for parameter, values in zip(worker.parameters(), load(parameters, versions[version]), strict=True):
                 parameter.data, parameter.grad = values, None
             taken = streams[rank].take()
-            loss = task.loss(worker, taken)
+            loss = task.batch_loss(worker, taken)
             loss.backward(gradient=torch.full_like(loss, taken.weight * workers / gather))
             assert torch.equal(flat(p.grad for p in worker.parameters()), gradient)
         total = used[0][2].clone()
@@ -190,18 +191,18 @@ class ScalarQuadratic(Task):
 
     rate: float = 0.1
 
-    def model(self, seed):
+    def build_model(self, seed):
         model = nn.Linear(1, 1, bias=False)
         nn.init.constant_(model.weight, self.start)
         return model
 
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=self.rate)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return 0.5 * model(torch.ones(1)).pow(2).sum()
 
-    def metric(self, model):
+    def evaluate(self, model):
         return {"x": model.weight.item()}
 
     def batches(self, rank, num_workers, batch, seed):
@@ -213,7 +214,7 @@ class _DummyBatches:
     weight: float
 
     def take(self, num_samples=None):
-        return Batch(torch.zeros(1), torch.zeros(1), self.weight)
+        return Batch.pair(torch.zeros(1), torch.zeros(1), self.weight)
 
     def state_dict(self):
         return {}

@@ -11,7 +11,7 @@ from geartrain.analysis.predict.simulated import run_on_meta
 from geartrain.models import get_workload
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
-from geartrain.training.core.worker import Batch
+from geartrain.training.task.batch import Batch
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import StepRunner, run, sent_per_step
 from tests.conformance.tasks import CurveFitTask
@@ -41,7 +41,7 @@ def test_server_has_no_effect_on_one_machine():
 class ConstantGradientTask(Quadratic):
     """Task in which one step of all workers together lowers every weight by `rate`."""
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return model.x.sum()
 
 
@@ -56,7 +56,7 @@ def test_no_update_is_lost(machines):
 class DisjointCoordinatesTask(Quadratic):
     """Task in which worker i changes only coordinate i."""
 
-    def loss(self, model, batch):
+    def batch_loss(self, model, batch):
         return (0.5 * (model.x - batch.inputs).square() * batch.targets).sum()
 
     def batches(self, rank, num_workers, batch, seed):
@@ -66,7 +66,7 @@ class DisjointCoordinatesTask(Quadratic):
 class OneHotBatches(QuadraticBatches):
     def take(self, num_samples=None):
         batch = super().take()
-        return Batch(batch.inputs, torch.eye(3, dtype=torch.float64)[self.rank : self.rank + 1], batch.weight)
+        return Batch.pair(batch.inputs, torch.eye(3, dtype=torch.float64)[self.rank : self.rank + 1], batch.weight)
 
 
 def test_updates_of_disjoint_coordinates_do_not_interfere():
@@ -97,7 +97,7 @@ def test_longer_periods_send_less():
         main = StepRunner(parse(f"dpsgd_hybrid:period={period}"), CurveFitTask(), steps=12, batch=8)
         return sum(traffic.nbytes for traffic in sent_per_step(run(SIMULATED, main, 4, cluster=PAIRS), 12)[:4])
 
-    size = sum(parameter.nbytes for parameter in CurveFitTask().model(0).parameters())
+    size = sum(parameter.nbytes for parameter in CurveFitTask().build_model(0).parameters())
     assert [sent(period) for period in (1, 3)] == pytest.approx([2 * size, 2 * size / 3])
 
 
@@ -122,4 +122,4 @@ def test_real_processes_share_the_memory_of_their_machine():
     )
     first, *others = (result["weights"] for result in record.results[:4])
     assert all(torch.equal(mine, other) for weights in others for mine, other in zip(first, weights, strict=True))
-    assert not torch.equal(first[0], next(CurveFitTask().model(0).parameters()))
+    assert not torch.equal(first[0], next(CurveFitTask().build_model(0).parameters()))

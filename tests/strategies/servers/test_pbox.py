@@ -21,8 +21,8 @@ EXCHANGED = "chunk_size=none,overlap=false"
 
 
 class Nesterov(CurveFitTask):
-    def optimizer(self, params):
-        return torch.optim.SGD(params, lr=0.05, momentum=0.9, nesterov=True)
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, nesterov=True)
 
 
 def test_weights_do_not_depend_on_chunks_or_nics():

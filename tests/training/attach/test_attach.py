@@ -163,8 +163,8 @@ def test_attached_loop_matches_task_worker(name, messages):
     task, workers = CurveFitTask(), 1 if name == "single" else 2
 
     def main(ctx):
-        model = task.model(ctx.seed)
-        optimizer = task.optimizer(model.parameters())
+        model = task.build_model(ctx.seed)
+        optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, workers, 8, seed=3)
         with geartrain.attach(strategy, model, optimizer, ctx) as optimizer:
             for _ in range(4):
@@ -174,7 +174,7 @@ def test_attached_loop_matches_task_worker(name, messages):
     def step(model, optimizer, batch):
         def closure():
             optimizer.zero_grad()
-            loss = task.loss(model, batch)
+            loss = task.batch_loss(model, batch)
             loss.backward()
             return loss
 

@@ -81,11 +81,11 @@ def test_fresh_run_removes_old_checkpoints(tmp_path):
 
 def test_failed_run_keeps_last_complete_checkpoint(tmp_path):
     class Failing(CurveFitTask):
-        def loss(self, model, batch):
+        def batch_loss(self, model, batch):
             self.__dict__["count"] = self.__dict__.get("count", 0) + 1
             if self.__dict__["count"] == 7:  # two workers: in the fourth step
                 raise KeyError("no more")
-            return super().loss(model, batch)
+            return super().batch_loss(model, batch)
 
     with pytest.raises(Exception, match="no more"):
         train(tmp_path, task=Failing())

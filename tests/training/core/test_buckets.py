@@ -1,5 +1,6 @@
 """Tests of gradient bucket assignment, readiness tracking and cleanup."""
 
+from dataclasses import dataclass
 from itertools import pairwise
 
 import pytest
@@ -18,7 +19,8 @@ from geartrain.training.core.buckets import (
     flatten_parameters,
     trainable_parameters,
 )
-from geartrain.training.core.worker import Batch
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 
 
 class EdgeCaseModel(nn.Module):
@@ -176,16 +178,15 @@ def test_different_dtypes_get_separate_buckets():
 
 @pytest.mark.parametrize("loss", [float("nan"), float("inf"), -float("inf"), 3.0])
 def test_nonfinite_loss_sets_flag_parameter(loss):
-    class OneLoss:
-        steady = False
-
-        def loss(self, model, batch):
+    @dataclass
+    class OneLoss(Task):
+        def batch_loss(self, model, batch):
             return model(batch.inputs).sum() * 0 + loss  # its gradients are finite whatever it is
 
     model = EdgeCaseModel()
     buckets = GradientBuckets(bucket_layouts(trainable_parameters(model), None), lambda bucket: None, overlap=True)
     forward_backward(
-        OneLoss(), model, Batch(torch.ones(2, 3), torch.ones(2), 1.0), buckets, find_nonfinite_flag_param(model)
+        OneLoss(), model, Batch.pair(torch.ones(2, 3), torch.ones(2), 1.0), buckets, find_nonfinite_flag_param(model)
     )
     torch.optim.SGD(trainable_parameters(model), lr=0.1).step()
     assert is_nonfinite(find_nonfinite_flag_param(model)) == (loss != 3.0)

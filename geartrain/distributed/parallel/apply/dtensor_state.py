@@ -15,7 +15,7 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.backward import step_optimizer
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Task
+from geartrain.training.task.definition import Task
 
 
 def local_tensor(tensor: Any) -> Tensor:
@@ -79,7 +79,7 @@ def full_state_dict(model: nn.Module) -> dict[str, Tensor]:
 def build_full_model(ctx: Context, task: Task, model: nn.Module) -> nn.Module:
     """Return a new unsharded model with the weights of the sharded `model`, for evaluation."""
     with uncharged():
-        full_model = task.model(ctx.seed).to(ctx.device)
+        full_model = task.build_model(ctx.seed).to(ctx.device)
         full_model.load_state_dict(full_state_dict(model))
     return full_model
 
@@ -108,7 +108,9 @@ class LocalShardOptimizer:
     def __init__(self, task: Task, model: nn.Module) -> None:
         self._task, self._model, self._parameters = task, model, trainable_parameters(model)
         self._local_params = [nn.Parameter(local_tensor(parameter)) for parameter in self._parameters]  # shares storage
-        self._optimizer = task.optimizer(self._local_params) if self._local_params else None
+        self._optimizer = (
+            task.build_optimizer(torch.nn.ParameterList(self._local_params)) if self._local_params else None
+        )
 
     def zero_grad(self) -> None:
         """Set all gradients to None."""

@@ -31,11 +31,14 @@ from geartrain.perf.capture.accounting import charge, uncharged
 from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.perf.graph.fsdp_units import all_shards_nonempty, group_into_units
 from geartrain.perf.workload.tp_sharding import divisible_tp_pairs
-from geartrain.training.core.backward import batch_to_device, mean_loss, step_optimizer, step_optimizer_on_host
+from geartrain.training.core.backward import step_optimizer, step_optimizer_on_host
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, iter_microbatches
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 
 def model_units(task: Task, model: nn.Module) -> list[tuple[str, ...]]:
@@ -57,7 +60,7 @@ class FSDPWorker(Worker):
 
     def __init__(self, ctx: Context, task: Task, layout: FSDPLayout) -> None:
         self._ctx, self._task, self._num_microbatches = ctx, task, layout.num_microbatches
-        self._model = task.model(ctx.seed).to(ctx.device)
+        self._model = task.build_model(ctx.seed).to(ctx.device)
         check_same_weights(self._model, ctx)
         mesh = layout.mesh(ctx)
         if layout.tp > 1:
@@ -72,7 +75,7 @@ class FSDPWorker(Worker):
         self.model = self._model
         self._parameters = trainable_parameters(self._model)
         self._local_params = [nn.Parameter(local_tensor(parameter)) for parameter in self._parameters]  # shares storage
-        self._optimizer = task.optimizer(self._local_params)
+        self._optimizer = task.build_optimizer(torch.nn.ParameterList(self._local_params))
         self._update = partial(step_optimizer_on_host if layout.cpu_offload else step_optimizer, task, self._optimizer)
         self._flag = torch.zeros(1, device=ctx.device)
 
@@ -84,12 +87,12 @@ class FSDPWorker(Worker):
         return next(shard for shard in map(local_tensor, reversed(self._parameters)) if shard.numel())
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         self.model = self._model
         for parameter in (*self._parameters, *self._local_params):
             parameter.grad = None
-        microbatches = list(iter_microbatches(batch, self._num_microbatches))
-        loss = mean_loss(microbatches, [self._forward_backward(microbatch) for microbatch in microbatches])
+        microbatches = batch.split(self._num_microbatches)
+        loss = BatchLoss.combine([BatchLoss(self._forward_backward(part), part.weight) for part in microbatches]).mean
         if not self._all_shards_nonempty:
             self._flag.copy_(loss - loss)
             self._collectives.agree(self._flag)
@@ -98,7 +101,7 @@ class FSDPWorker(Worker):
 
     def _forward_backward(self, batch: Batch) -> Tensor:
         """Run one micro-batch, accumulate this rank's gradient shards and return the mean loss."""
-        loss = self._task.loss(self._model, batch)
+        loss = self._task.compute_loss(self._model, batch).mean
         # A non-finite loss makes every gradient NaN, so each rank sees it in its own shard.
         flag_nonfinite = loss.detach() - loss.detach()
         run_backward(loss, torch.full_like(loss, batch.weight) + flag_nonfinite)

@@ -40,11 +40,12 @@ from geartrain.perf.graph.schedule_actions import PipelineLayout, PipelineSchedu
 from geartrain.perf.workload.spec import Block
 from geartrain.perf.workload.stages import group_blocks, merge_multi_output_blocks, tied_parameters_by_stages
 from geartrain.perf.workload.tp_sharding import divisible_tp_pairs, tp_pairs_within_blocks
-from geartrain.training.core.backward import batch_to_device
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 _SCHEDULES: Mapping[PipelineScheduleName, Callable[..., Any]] = {
     "gpipe": ScheduleGPipe,
@@ -61,7 +62,7 @@ class PipelineStageWorker(Worker):
         self._ctx, self._task, self._layout = ctx, task, layout
         mesh = make_pipeline_mesh(ctx, layout)
         self._group, self._stage_index = mesh.get_group("stage"), mesh.get_local_rank("stage")
-        model = task.model(ctx.seed).to(ctx.device)
+        model = task.build_model(ctx.seed).to(ctx.device)
         check_same_weights(model, ctx)
         with uncharged():
             meta_model = copy_to_meta(model)
@@ -112,7 +113,7 @@ class PipelineStageWorker(Worker):
         return self._flag_and_loss
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         self.model = self._stage_model
         self._optimizer.zero_grad()
         losses: list[Tensor] = []
@@ -184,7 +185,7 @@ class PipelineStageWorker(Worker):
 
     def _loss(self, weight: float, output: Tensor, targets: Tensor) -> Tensor:
         """Return a micro-batch's loss, weighted by its fraction of the global batch."""
-        return self._task.loss(nn.Identity(), Batch(output, targets, weight)) * weight
+        return self._task.compute_loss(nn.Identity(), Batch.pair(output, targets, weight)).mean * weight
 
     def gather_full_model(self) -> None:
         self.model = self._gather_stages()
@@ -193,7 +194,7 @@ class PipelineStageWorker(Worker):
     def _gather_stages(self) -> nn.Module:
         """Return a full model with the weights broadcast from every stage."""
         with uncharged():
-            full_model = self._task.model(self._ctx.seed).to(self._ctx.device)
+            full_model = self._task.build_model(self._ctx.seed).to(self._ctx.device)
             for chunk, block in enumerate(self._chunk_specs):
                 module = as_sequential(full_model, block.modules)
                 if chunk in self._chunks:

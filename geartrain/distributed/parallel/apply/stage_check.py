@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.apply.stage_module import StageModule
 from geartrain.perf.workload.spec import Block
-from geartrain.training.core.backward import batch_to_device
-from geartrain.training.core.worker import Batch, Task
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
 
 _TOLERANCE = {torch.float64: 1e-8, torch.float32: 1e-3}
 """Largest gradient error relative to its norm. Lower-precision dtypes use 0.05."""
@@ -32,11 +32,11 @@ def verify_stage_split(task: Task, model: nn.Module, chunks: Sequence[nn.Module]
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     device = parameters[0].device
     rng_devices = [device] if device.type == "cuda" else []  # in addition to the CPU
-    batch = batch_to_device(task.batches(rank=0, num_workers=1, batch=2, seed=0).take(), device)
+    batch = task.example_batch(2).to(device)
     saved_buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
     try:
         with torch.random.fork_rng(rng_devices):
-            loss = task.loss(model, batch)
+            loss = task.compute_loss(model, batch).mean
             loss.backward()
         expected = [parameter.grad for parameter in parameters]
         changed_buffers = [name for name, buffer in model.named_buffers() if not buffer.equal(saved_buffers[name])]
@@ -86,7 +86,7 @@ def _run_chunks(task: Task, chunks: Sequence[nn.Module], specs: Sequence[Block],
             )
     for parameter in (parameter for chunk in chunks for parameter in chunk.parameters()):
         parameter.grad = None
-    loss = task.loss(nn.Identity(), Batch(activations, batch.targets, batch.weight))
+    loss = task.compute_loss(nn.Identity(), Batch.pair(activations, batch.targets, batch.weight)).mean
     loss.backward()
     for index in range(len(chunks) - 2, -1, -1):
         gradient = chunk_inputs[index + 1].grad

@@ -30,10 +30,12 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.capture.sp_analysis import input_hidden_states, output_hidden_states
 from geartrain.perf.workload.spec import SequenceBlock, TPPair
 from geartrain.perf.workload.tp_sharding import divisible_tp_pairs, sequence_parallel_blocks
-from geartrain.training.core.backward import accumulate_gradients, batch_to_device
+from geartrain.training.core.backward import accumulate_gradients
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.worker import Batches, StepResult, Task, Worker
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.definition import Task
 
 
 class TPWorker(Worker):
@@ -50,7 +52,7 @@ class TPWorker(Worker):
         self, ctx: Context, task: Task, tp: int, sequence_parallel: bool = False, num_microbatches: int = 1
     ) -> None:
         self._ctx, self._task, self._num_microbatches = ctx, task, num_microbatches
-        self._model = task.model(ctx.seed).to(ctx.device)
+        self._model = task.build_model(ctx.seed).to(ctx.device)
         check_same_weights(self._model, ctx)
         mesh = make_tp_mesh(ctx, tp)
         with uncharged():
@@ -67,10 +69,10 @@ class TPWorker(Worker):
         return self._flag
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         self.model = self._model
         self._optimizer.zero_grad()
-        loss = accumulate_gradients(self._task, self._model, batch, self._num_microbatches)
+        loss = accumulate_gradients(self._task, self._model, batch, self._num_microbatches).mean
         self._flag.copy_(loss - loss)  # 0, or NaN where the loss is not finite
         self._optimizer.all_reduce_gradients(self._replica_sync, self._flag)
         self._optimizer.step()

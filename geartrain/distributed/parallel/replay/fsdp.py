@@ -40,10 +40,12 @@ from geartrain.perf.graph.fsdp_units import (
 )
 from geartrain.perf.workload.spec import Block
 from geartrain.perf.workload.tp_sharding import shard_workload
-from geartrain.training.core.backward import batch_to_device, step_optimizer, step_optimizer_on_host
+from geartrain.training.core.backward import step_optimizer, step_optimizer_on_host
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch, Batches, StepResult, Task, Worker, iter_microbatches
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
 
 
 @dataclass(eq=False)
@@ -120,7 +122,7 @@ class ShardedShapes(Worker):
         self.model = self._motions.model
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._device)
+        batch = batches.take().to(self._device)
         self._motions.step(batch)
         return StepResult(None, batch.num_samples)
 
@@ -155,7 +157,7 @@ class Motions:
             whole = task.workload if isinstance(task, WorkloadTask) else task_workload(task)
             task = WorkloadTask(shard_workload(whole, sharding.tp))
         self._device, self._task, self._ahead, self._passes = device, task, sharding.prefetch, sharding.num_microbatches
-        model = task.model(seed)
+        model = task.build_model(seed)
         self.model = model if all(p.is_meta for p in model.parameters()) else model.to(device)
         if sharding.tp > 1:
             self._sums = GroupSums(self.model, whole, sharding.tp, collectives.sum_maps)
@@ -163,7 +165,7 @@ class Motions:
         self._parameters = trainable_parameters(self.model)
         own = [_part(p, self._collectives) for p in self._parameters]
         self._own = dict(zip(self._parameters, own, strict=True))
-        self._optimizer = task.optimizer(own)
+        self._optimizer = task.build_optimizer(torch.nn.ParameterList(own))
         self._offload = sharding.cpu_offload
         self._update = partial(step_optimizer, task, self._optimizer)
         if sharding.cpu_offload:
@@ -200,7 +202,7 @@ class Motions:
         """Forward, backward and update."""
         for part in self._own.values():
             part.grad = None
-        for each in iter_microbatches(batch, self._passes):
+        for each in batch.split(self._passes):
             self._pass(each)
         if not self._all_hold_some:
             self._collectives.agree(torch.empty(1, device=self._device))
@@ -214,7 +216,7 @@ class Motions:
             unit.arrived.clear()
         self._use(self._root)
         self._gather_ahead(range(min(self._ahead, len(self._units))))
-        loss = self._task.loss(self.model, batch)
+        loss = self._task.compute_loss(self.model, batch).mean
         for unit in self._units:
             unit.present = unit.present and not unit.reshard
         self._here = len(self._units)

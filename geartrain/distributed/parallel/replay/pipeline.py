@@ -40,7 +40,9 @@ from geartrain.perf.workload.stages import (
 )
 from geartrain.perf.workload.tp_sharding import shard_workload, tp_all_reduce_sizes, with_block_local_tp_pairs
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batches, StepResult, Task, Worker
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.definition import Task
 
 
 class StagedShapes(Worker):

@@ -27,10 +27,12 @@ from geartrain.perf.workload.tp_sharding import (
     shard_workload,
     tp_collectives,
 )
-from geartrain.training.core.backward import accumulate_gradients, batch_to_device, step_optimizer
+from geartrain.training.core.backward import accumulate_gradients, step_optimizer
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batches, StepResult, Task, Worker, iter_microbatches
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.definition import Task
 
 
 class SplitShapes(Worker):
@@ -40,11 +42,11 @@ class SplitShapes(Worker):
         self._ctx, self._passes = ctx, passes
         whole = task.workload if isinstance(task, WorkloadTask) else task_workload(task)
         self._task = WorkloadTask(shard_workload(whole, size, sequence))
-        self.model = self._task.model(ctx.seed)
+        self.model = self._task.build_model(ctx.seed)
         mesh = make_tp_mesh(ctx, size)
         self._copies = ReplicaGradSync(mesh)
         self._parameters = trainable_parameters(self.model)
-        self._optimizer = self._task.optimizer(self._parameters)
+        self._optimizer = self._task.build_optimizer(torch.nn.ParameterList(self._parameters))
         self._group = mesh.get_group("tensor")
         add = partial(dist.all_reduce, group=self._group)
         self._sums = GroupSums(self.model, whole, size, add, halves=self._group if sequence else None)
@@ -52,10 +54,10 @@ class SplitShapes(Worker):
         self._apart = [named[name] for name in sequence_parallel_parameters(whole, size)] if sequence else []
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         for parameter in self._parameters:
             parameter.grad = None
-        for part in iter_microbatches(batch, self._passes):
+        for part in batch.split(self._passes):
             self._sums.samples = part.num_samples
             accumulate_gradients(self._task, self.model, part)
         if self._apart:

@@ -34,7 +34,7 @@ from geartrain.distributed.parallel.uneven.stage_plan import (
 from geartrain.perf.graph.schedules import ScheduleOp, ScheduleTable
 from geartrain.perf.workload.spec import Block
 from geartrain.training.core.context import Context
-from geartrain.training.core.worker import Batch
+from geartrain.training.task.batch import Batch
 
 ChunkLossFn = Callable[[nn.Module, Batch], Tensor]
 """Maps the last model chunk and its batch to the mean loss, like `Task.loss`."""
@@ -181,7 +181,7 @@ class _PipelineStep:
         else:
             inputs = self._batch.inputs[batch_slice]
         if chunk == owner.plan.num_chunks - 1:
-            local_batch = Batch(
+            local_batch = Batch.pair(
                 inputs,
                 self._batch.targets[batch_slice],
                 self._batch.weight * len(local_range) / self._batch.num_samples,

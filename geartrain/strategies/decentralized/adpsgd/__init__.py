@@ -60,7 +60,7 @@ from geartrain.strategies.decentralized.adpsgd.averagers import (
 )
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.authoring import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
-from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param, forward_backward
+from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
 
 
@@ -183,7 +183,7 @@ class _ADPSGDWorker(Worker):
     def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
         self._strategy, self._ctx, self._task = strategy, ctx, task
         self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         layout = shard_layout(self.model, 1, "even")
         self._snapshot = flatten_parameters(layout)
@@ -214,7 +214,7 @@ class _ADPSGDWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         if self._averager is not None:
             self._averager.allow(self._strategy.averages_per_step or inf)
-        batch = self._replica_group.reweight_batch(batch_to_device(batches.take(), self._ctx.device))
+        batch = self._replica_group.reweight_batch(batches.take().to(self._ctx.device))
         loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
         self._replica_group.all_reduce(self._buckets.flat_buffers)
         if self._replica_group.is_leader:
@@ -223,7 +223,7 @@ class _ADPSGDWorker(Worker):
                 self._update.apply()
                 copy_or_charge(self._snapshot, flat)
         self._replica_group.broadcast([self._snapshot])
-        return StepResult(None if self._ctx.meta else loss.item(), batch.num_samples)
+        return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def _enforce_step_limit(self) -> None:
         """Block after `steps_per_average` gradients without an average, unless no partner is left."""

@@ -153,8 +153,8 @@ class Gear(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         with uncharged():
-            model = task.model(ctx.seed)
-            example = task.batches(rank=0, num_workers=1, batch=2, seed=0).take().inputs
+            model = task.build_model(ctx.seed)
+            example = task.example_batch(2).inputs
             inputs = torch.empty((2, *example.shape[1:]), dtype=example.dtype, device="meta")
             blocks = merge_tied_blocks(sequential_blocks(task, copy_to_meta(model), inputs))
         self._check_blocks(blocks, task.name)

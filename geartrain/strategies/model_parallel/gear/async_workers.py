@@ -40,7 +40,6 @@ from geartrain.strategies.model_parallel.gear.stage_runner import (
     make_microbatches,
 )
 from geartrain.training.authoring import Batches, Context, StepResult, Task, Worker
-from geartrain.training.core.backward import batch_to_device
 from geartrain.training.core.context import Receiver
 
 _HEADER_BYTES = 24  # three int64 values
@@ -154,7 +153,7 @@ class AsyncBottomWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         stage = self._stage
-        batch = batch_to_device(batches.take(), stage.ctx.device)
+        batch = batches.take().to(stage.ctx.device)
         microbatches, before = make_microbatches(batch.num_samples, stage), self._trainer.version
         self._counter.set_microbatches(microbatches)
         channel = self._channel = self._channel or _GearChannel(stage, *self._groups, microbatches[0].count)
@@ -270,7 +269,7 @@ class AsyncTopWorker(Worker):
 
     def _fetch(self, batches: Batches) -> None:
         """Load the next global batch and store its targets by micro-batch sequence number."""
-        batch = batch_to_device(batches.take(), self._stage.ctx.device)
+        batch = batches.take().to(self._stage.ctx.device)
         self._microbatches = make_microbatches(batch.num_samples, self._stage)
         self._counter.set_microbatches(self._microbatches)
         first = self._batches_taken * len(self._microbatches)

@@ -63,7 +63,7 @@ class GearTrainer:
         self._names = {id(p): name for name, p in module.named_parameters()}
         self.parameters = trainable_parameters(module) if speed else []
         self._group = group
-        self._optimizer = task.optimizer(self.parameters) if self.parameters else None
+        self._optimizer = task.build_optimizer(torch.nn.ParameterList(self.parameters)) if self.parameters else None
         if self._optimizer is not None and scale != 1:
             for param_group in self._optimizer.param_groups:
                 param_group["lr"] = param_group["lr"] * scale

@@ -26,7 +26,6 @@ from geartrain.models.tracing.sequential import as_sequential
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.workload.spec import Block
 from geartrain.training.authoring import Batch, Context, StrategyError, Task
-from geartrain.training.core.backward import batch_to_device
 
 MEASURED, EVEN = "measured", "even"
 
@@ -291,8 +290,8 @@ def _time_round_trip(ctx: Context, tensor: Tensor) -> float:
 def _measure_blocks(ctx: Context, task: Task, blocks: Sequence[Block]) -> list[float]:
     """Return each block's median forward plus backward seconds, after one warm-up run."""
     with uncharged():
-        model = task.model(ctx.seed).to(ctx.device)
-        batch = batch_to_device(task.batches(rank=0, num_workers=1, batch=_SAMPLES, seed=0).take(), ctx.device)
+        model = task.build_model(ctx.seed).to(ctx.device)
+        batch = task.example_batch(_SAMPLES).to(ctx.device)
     activations, seconds = batch.inputs, []
     for index, block in enumerate(blocks):
         module = as_sequential(model, block.modules)
@@ -302,7 +301,7 @@ def _measure_blocks(ctx: Context, task: Task, blocks: Sequence[Block]) -> list[f
         for _ in range(_REPEATS + 1):
             begin = ctx.clock.now()
             if index == len(blocks) - 1:
-                activations = task.loss(module, Batch(inputs, batch.targets, 1.0))
+                activations = task.compute_loss(module, Batch.pair(inputs, batch.targets, 1.0)).mean
             else:
                 activations = module(inputs)
             if leaves:

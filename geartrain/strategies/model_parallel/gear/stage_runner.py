@@ -28,7 +28,7 @@ from geartrain.perf.workload.spec import Block
 from geartrain.strategies.model_parallel.gear.components import ForwardRecord, GearTrainer, StageBoundary, sample_range
 from geartrain.strategies.model_parallel.gear.planning import GearPlan
 from geartrain.training.authoring import Batch, Batches, Context, StepResult, Task, Worker
-from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param
+from geartrain.training.core.backward import find_nonfinite_flag_param
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class StageRunner:
     def __init__(self, ctx: Context, task: Task, layout: GearLayout) -> None:
         plan = layout.plan
         self.ctx, self.task, self.layout, self.plan = ctx, task, layout, plan
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         self.nonfinite_flag = find_nonfinite_flag_param(self.model)
         stages = plan.stages
         self.index = next(k for k, gears in enumerate(stages) if ctx.rank in plan.workers[gears[0]])
@@ -105,7 +105,7 @@ class StageRunner:
 
     def loss(self, module: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
         """Return the task's loss for the top gear."""
-        return self.task.loss(module, Batch(inputs, targets, 1.0))
+        return self.task.compute_loss(module, Batch.pair(inputs, targets, 1.0)).mean
 
     @torch.no_grad()
     def gather_full_model(self) -> None:
@@ -179,7 +179,7 @@ class SyncGearWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         stage = self._stage
-        batch = batch_to_device(batches.take(), stage.ctx.device)
+        batch = batches.take().to(stage.ctx.device)
         microbatches = make_microbatches(batch.num_samples, stage)
         before = [trainer.version for trainer in stage.trainers]
         if self._down:

@@ -18,7 +18,7 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.graph.schedules import ScheduleTable
 from geartrain.perf.workload.stages import merge_tied_blocks
 from geartrain.training.authoring import Batches, Context, StepResult, StrategyError, Task, Worker
-from geartrain.training.core.backward import batch_to_device, find_nonfinite_flag_param
+from geartrain.training.core.backward import find_nonfinite_flag_param
 from geartrain.training.core.buckets import trainable_parameters
 
 
@@ -33,7 +33,7 @@ class SPPWorker(Worker):
 
     def __init__(self, ctx: Context, task: Task, plan_for: Callable[[int], StagePlan], table: ScheduleTable) -> None:
         self._ctx = ctx
-        self.model = task.model(ctx.seed).to(ctx.device)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         with uncharged():
             blocks = merge_tied_blocks(task_blocks(task, self.model))
@@ -55,13 +55,23 @@ class SPPWorker(Worker):
         self._stage_parameters = (
             [] if self._stage is None else [p for chunk in self._local_chunks() for p in trainable_parameters(chunk)]
         )
-        self._optimizer = task.optimizer(self._stage_parameters) if self._stage_parameters else None
+        self._optimizer = (
+            task.build_optimizer(torch.nn.ParameterList(self._stage_parameters)) if self._stage_parameters else None
+        )
         self._check_types()
         self._interpreter: ScheduleExecutor | None = None
         if self._stage is not None:
             local_chunks = {chunk: chunks[chunk] for chunk in range(self._stage, len(chunks), len(plan.stages))}
             output_blocks = [blocks[span[-1]] for span in plan.chunks]
-            self._interpreter = ScheduleExecutor(ctx, plan, table, local_chunks, output_blocks, task.loss, p2p_group)
+            self._interpreter = ScheduleExecutor(
+                ctx,
+                plan,
+                table,
+                local_chunks,
+                output_blocks,
+                lambda chunk, batch: task.compute_loss(chunk, batch).mean,
+                p2p_group,
+            )
 
     def _local_chunks(self) -> list[nn.Module]:
         assert self._stage is not None, "only a worker with a stage has pieces"
@@ -72,7 +82,7 @@ class SPPWorker(Worker):
             raise StrategyError("replicas of a stage sum gradients of one type; here are several.\n  replicate=false")
 
     def step(self, batches: Batches) -> StepResult:
-        batch = batch_to_device(batches.take(), self._ctx.device)
+        batch = batches.take().to(self._ctx.device)
         if self._interpreter is None:
             self._set_nonfinite_flag(self._wait_for_step_end())
             return StepResult(None, 0)

@@ -123,24 +123,26 @@ class NoisyModel(NonSequentialModel):
 
 
 class NoisyTask(TiedWeightsTask):
-    def model(self, seed):
-        return NoisyModel(super().model(seed).blocks)
+    def build_model(self, seed):
+        return NoisyModel(super().build_model(seed).blocks)
 
 
 class WeightPenaltyTask(TiedWeightsTask):
     """Its loss looks at weights that the last stage does not have."""
 
-    def loss(self, model, batch):
-        return super().loss(model, batch) + sum(p.square().sum() for p in model.parameters())
+    def batch_loss(self, model, batch):
+        return super().batch_loss(model, batch) + sum(p.square().sum() for p in model.parameters())
 
 
 @pytest.mark.parametrize("kind", [NoisyTask, WeightPenaltyTask])
 def test_split_that_changes_loss_or_gradients_raises(kind):
     task = kind(width=3)
-    model = task.model(0)
+    model = task.build_model(0)
     parts, shapes = merge_multi_output_blocks(module_blocks(model, [torch.zeros(1, 3).double()])), copy_to_meta(model)
     pieces = [StageModule(model, shapes, part.modules) for part in parts]
     with pytest.raises(StrategyError, match="cannot cut deep into stages: its stages have a loss of"):
         verify_stage_split(task, model, pieces, parts)
-    verify_stage_split(TiedWeightsTask(width=3), (whole := TiedWeightsTask(width=3).model(0)), [whole], parts[-1:])
+    verify_stage_split(
+        TiedWeightsTask(width=3), (whole := TiedWeightsTask(width=3).build_model(0)), [whole], parts[-1:]
+    )
     assert all(parameter.grad is None for parameter in model.parameters())

@@ -6,13 +6,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.data import ShardedBatches, shard_range
+from geartrain.training.task.batch import shard_range
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.source import DataSource
 
 DATA = torch.arange(23)
 
 
 def make_batches(rank=0, num_workers=1, batch=6, seed=0):
-    return ShardedBatches(DATA, DATA, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+    return ShardedBatches(
+        DataSource.from_tensors(DATA, DATA), rank=rank, num_workers=num_workers, batch=batch, seed=seed
+    )
 
 
 @given(st.integers(1, 23), st.integers(1, 23), st.integers(0, 3))

@@ -1,0 +1,1 @@
+"""The training problem: `Task`, its batches, data loading, seeding and evaluation."""

@@ -1,0 +1,188 @@
+"""`Batch`, a pytree of samples with its share of the global batch, and the `Batches` loader interface."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, MutableMapping, Sequence
+from dataclasses import dataclass, fields, is_dataclass
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from geartrain.common.errors import StrategyError, TaskError
+from geartrain.common.torch_compat import tree_map
+
+SplitFn = Callable[[Any, int, int], Any]
+"""Function from a collated batch, `start` and `stop` to the batch of the samples in that range."""
+
+
+def shard_range(total: int, num_shards: int, index: int) -> range:
+    """Return contiguous shard `index` of `range(total)`. The first shards take the remainder."""
+    size, extra = divmod(total, num_shards)
+    start = index * size + min(index, extra)
+    return range(start, start + size + (index < extra))
+
+
+@dataclass(frozen=True)
+class Batch:
+    """The samples for one forward pass.
+
+    Attributes:
+        data: The collated samples, as the task's loss receives them: any nesting of tuples, lists, mappings,
+            dataclasses and registered pytree nodes.
+        num_samples: Number of samples in `data`.
+        weight: Fraction of the global batch's samples, in (0, 1].
+        split_fn: Replaces the default way to select samples, which slices tensors along dim 0.
+    """
+
+    data: Any
+    num_samples: int
+    weight: float = 1.0
+    split_fn: SplitFn | None = None
+
+    @classmethod
+    def pair(cls, inputs: Tensor, targets: Tensor, weight: float = 1.0) -> Batch:
+        """Return the batch `(inputs, targets)`. Both have shape `(num_samples, ...)`."""
+        return cls((inputs, targets), len(inputs), weight)
+
+    @property
+    def is_pair(self) -> bool:
+        """Whether `data` consists of exactly two tensors, the inputs and the targets."""
+        data = self.data
+        return isinstance(data, tuple | list) and len(data) == 2 and all(isinstance(item, Tensor) for item in data)
+
+    @property
+    def inputs(self) -> Tensor:
+        """The first tensor of a pair. Raises `TaskError` for other batches."""
+        return self._as_pair()[0]
+
+    @property
+    def targets(self) -> Tensor:
+        """The second tensor of a pair. Raises `TaskError` for other batches."""
+        return self._as_pair()[1]
+
+    def _as_pair(self) -> Sequence[Tensor]:
+        if not self.is_pair:
+            raise TaskError(
+                f"this strategy needs batches of two tensors, (inputs, targets), but got a {type(self.data).__name__} "
+                f"with {len(self.tensors())} tensor(s).\n  return a pair from collate_fn, or use ddp or fsdp"
+            )
+        return tuple(self.data)
+
+    def tensors(self) -> list[Tensor]:
+        """Return all tensors in `data`, in a fixed order."""
+        leaves: list[Any] = []
+
+        def collect(leaf: Any) -> Any:
+            leaves.append(leaf)
+            return leaf
+
+        _map_leaves(collect, self.data)
+        return [leaf for leaf in leaves if isinstance(leaf, Tensor)]
+
+    @property
+    def shapes(self) -> tuple[torch.Size, ...]:
+        """The shapes of `tensors()`."""
+        return tuple(tensor.shape for tensor in self.tensors())
+
+    def map(self, function: Callable[[Tensor], Tensor]) -> Batch:
+        """Return a batch with new containers in which `function` has been applied to every tensor."""
+        data = _map_leaves(lambda leaf: function(leaf) if isinstance(leaf, Tensor) else leaf, self.data)
+        return Batch(data, self.num_samples, self.weight, self.split_fn)
+
+    def to(self, device: torch.device | str) -> Batch:
+        """Return the batch on `device`. Moves tensors and other objects with a `to` method, such as graphs."""
+        data = _map_leaves(lambda leaf: leaf.to(device) if hasattr(leaf, "to") else leaf, self.data)
+        return Batch(data, self.num_samples, self.weight, self.split_fn)
+
+    def slice(self, start: int, stop: int) -> Batch:
+        """Return the samples in `range(start, stop)`. Raises `TaskError` if they are not along dim 0."""
+        if (start, stop) == (0, self.num_samples):
+            return self
+        if self.split_fn:
+            data = self.split_fn(self.data, start, stop)
+        else:
+            data = _map_leaves(lambda leaf: _slice_leaf(leaf, self.num_samples, start, stop), self.data)
+        return Batch(data, stop - start, self.weight * (stop - start) / self.num_samples, self.split_fn)
+
+    def split(self, count: int) -> list[Batch]:
+        """Return `count` near-equal micro-batches. Raises `StrategyError` if there are too few samples."""
+        if self.num_samples < count:
+            raise StrategyError(
+                f"a worker's {self.num_samples} sample(s) cannot be divided among {count} micro-batches; "
+                "give a larger batch, or fewer micro-batches"
+            )
+        shards = (shard_range(self.num_samples, count, index) for index in range(count))
+        return [self.slice(shard.start, shard.stop) for shard in shards]
+
+
+_SCALAR_TYPES = (str, bytes, int, float, type(None))
+
+
+def _is_scalar_list(value: Any) -> bool:
+    """Return whether `value` is a sequence of plain values, which is how strings are collated."""
+    return isinstance(value, list | tuple) and all(isinstance(item, _SCALAR_TYPES) for item in value)
+
+
+def _map_leaves(function: Callable[[Any], Any], data: Any) -> Any:
+    """Like `tree_map`, but also enter dataclasses and unregistered mappings, such as a tokenizer's output."""
+
+    def visit(node: Any) -> Any:
+        if isinstance(node, MutableMapping):
+            mapping = copy.copy(node)
+            for key, value in node.items():
+                mapping[key] = _map_leaves(function, value)
+            return mapping
+        if is_dataclass(node):
+            instance = copy.copy(node)
+            for field in fields(node):
+                object.__setattr__(instance, field.name, _map_leaves(function, getattr(node, field.name)))
+            return instance
+        return function(node)
+
+    return tree_map(visit, data, is_leaf=_is_scalar_list)
+
+
+def _slice_leaf(leaf: Any, num_samples: int, start: int, stop: int) -> Any:
+    if isinstance(leaf, _SCALAR_TYPES):
+        return leaf
+    if _is_scalar_list(leaf):
+        return leaf[start:stop] if len(leaf) == num_samples else leaf
+    description = f"a {type(leaf).__name__}"
+    if isinstance(leaf, Tensor | np.ndarray):
+        if leaf.ndim == 0:
+            return leaf
+        is_dense = not isinstance(leaf, Tensor) or leaf.layout == torch.strided
+        if is_dense and len(leaf) == num_samples:
+            return leaf[start:stop]
+        description = f"a {'' if is_dense else 'sparse '}tensor of shape {tuple(leaf.shape)}"
+    raise TaskError(
+        f"a batch of {num_samples} samples cannot be split, because it contains {description}.\n"
+        "  put the samples along dim 0 of dense tensors, or give Task(split_batch=lambda batch, start, stop: ...)"
+    )
+
+
+class Batches(Protocol):
+    """One rank's data loader, which yields its shard of a fixed sequence of global batches.
+
+    Global batch k holds the same samples for any number of workers. Worker r gets the r-th contiguous shard, and the
+    first `batch % num_workers` workers get one extra sample.
+    """
+
+    def take(self, num_samples: int | None = None) -> Batch:
+        """Return this rank's shard of the next global batch, or `num_samples` samples from its own stream."""
+        ...
+
+    def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
+        """Split future global batches into shards of the given sizes instead of evenly."""
+        raise TaskError(
+            "the batches of this task can only be split into equal shares.\n"
+            "  leave out --batch-split (and `batch_split` of the cluster file), or give them a method "
+            "set_local_batch_sizes(sizes)"
+        )
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any]) -> None: ...

@@ -1,0 +1,269 @@
+"""`Task`, which describes a training problem with ordinary PyTorch objects."""
+
+from __future__ import annotations
+
+import reprlib
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from geartrain.common.errors import TaskError
+from geartrain.perf.capture.blocks import untraced_blocks
+from geartrain.perf.workload.spec import Block
+from geartrain.training.task.arguments import check_task_arguments
+from geartrain.training.task.batch import Batch, Batches, SplitFn
+from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.loss import BatchLoss as BatchLoss
+from geartrain.training.task.pickling import Cloudpickled
+from geartrain.training.task.rng import fork_rng
+from geartrain.training.task.source import DataSource
+
+_T = TypeVar("_T")
+
+LossOutput = Tensor | tuple[Tensor, Tensor | float]
+"""A mean loss, or a mean loss and the number of items that it averages."""
+
+_BUILT_MODULES: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
+"""The live modules that tasks have built, by id."""
+
+
+@dataclass(frozen=True)
+class _TaskParts:
+    """The functions and data of a task. A subclass that overrides the methods of `Task` may have none."""
+
+    model: Callable[[], nn.Module] | None = None
+    loss: Callable[[Any, Any], LossOutput] | None = None
+    optimizer: Callable[[Any], Optimizer] | None = None
+    lr_scheduler: Callable[[Optimizer], LRScheduler] | None = None
+    metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None
+    train_data: DataSource | None = None
+    eval_data: DataSource | None = None
+    eval_batch_size: int = 1
+    split_points: Sequence[str] | None = None
+
+
+class Task(Cloudpickled):
+    """A training problem: model, data, loss and optimizer.
+
+        task = gt.Task(
+            model=lambda: nn.Linear(30, 2),
+            train_data=TensorDataset(inputs, labels),
+            loss=lambda model, batch: F.cross_entropy(model(batch[0]), batch[1]),
+            optimizer=lambda model: torch.optim.AdamW(model.parameters()),
+        )
+
+    Strategies use a task only through its methods, which a subclass may override.
+
+    Args:
+        model: Returns a new model. The call is seeded, so that all ranks get the same weights.
+        train_data: A map-style or iterable dataset, or a function that returns one.
+        loss: Maps the model and a batch to the mean loss. If it averages over a varying number of items, such as
+            unpadded tokens, it must return `(mean loss, number of items)`.
+        optimizer: Maps the model to its optimizer.
+        eval_data: Finite held-out data. Evaluation reports its mean loss as "loss".
+        metrics: Maps the model and a batch of `eval_data` to `{name: mean}`, the main metric first. Batches are
+            weighted by their samples, or by `count` where a value is `(mean, count)`.
+        lr_scheduler: Maps the optimizer to a scheduler, which is stepped after every optimizer step.
+        max_grad_norm: Clip gradients to this 2-norm, taken over the entire model.
+        collate_fn: Merges a list of samples into a batch, which may be any pytree, as for `DataLoader`.
+        shuffle: Whether to reshuffle a map-style `train_data` in each epoch.
+        loader_workers: Processes per rank that load training batches ahead. They do not change the batches.
+        eval_batch_size: Samples per evaluation batch.
+        split_batch: Maps `(batch, start, stop)` to the batch of those samples. If given, every worker collates the
+            global batch and takes its shard with this function, which also makes the micro-batches.
+        autocast: Run `loss` and `metrics` under `torch.autocast` with this dtype. float16 uses loss scaling.
+        sync_batch_norm: Compute batch norm statistics over all data-parallel ranks.
+        split_points: Names of the submodules that make up a sequential model, in execution order.
+        static_graph: Promise that forward, backward and the optimizer step run the same operations for all batches of
+            one shape. The simulator then traces them once, which halves its run time.
+        lower_is_better: Names of further metrics for which lower values are better.
+        name: The name in reports and checkpoints.
+
+    Attributes:
+        source: The origin of the data, for reports.
+        sample_kind: Plural noun for the samples.
+        compute_dtype: The dtype that a workload's proxy model computes in, if not that of its parameters.
+
+    Raises:
+        TaskError: If an argument is invalid.
+    """
+
+    name: str = "task"
+    source: str = "a user-defined task"
+    sample_kind: str = "samples"
+    lower_is_better: frozenset[str] = frozenset({"bits_per_byte", "error", "loss", "perplexity"})
+    static_graph: bool = False
+    compute_dtype: torch.dtype | None = None
+    max_grad_norm: float | None = None
+    autocast: torch.dtype | None = None
+    sync_batch_norm: bool = False
+    _parts = _TaskParts()
+
+    def __init__(
+        self,
+        *,
+        model: Callable[[], nn.Module],
+        train_data: Any,
+        loss: Callable[[Any, Any], LossOutput],
+        optimizer: Callable[[Any], Optimizer],
+        eval_data: Any = None,
+        metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None,
+        lr_scheduler: Callable[[Optimizer], LRScheduler] | None = None,
+        max_grad_norm: float | None = None,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        shuffle: bool = True,
+        loader_workers: int = 0,
+        eval_batch_size: int = 32,
+        split_batch: SplitFn | None = None,
+        autocast: torch.dtype | None = None,
+        sync_batch_norm: bool = False,
+        split_points: Sequence[str] | None = None,
+        static_graph: bool = False,
+        lower_is_better: Collection[str] = (),
+        name: str | None = None,
+    ) -> None:
+        check_task_arguments(locals())
+        train = DataSource(train_data, collate_fn, split_batch, shuffle, loader_workers)
+        held_out = None if eval_data is None else DataSource(eval_data, collate_fn, argument="eval_data")
+        # Subclasses may be frozen dataclasses of options, and may set defaults as class attributes.
+        vars(self).update(
+            _parts=_TaskParts(
+                model, loss, optimizer, lr_scheduler, metrics, train, held_out, eval_batch_size, split_points
+            ),
+            name=name or self.name,
+            max_grad_norm=max_grad_norm or self.max_grad_norm,
+            autocast=autocast or self.autocast,
+            sync_batch_norm=sync_batch_norm or self.sync_batch_norm,
+            static_graph=static_graph or self.static_graph,
+            lower_is_better=self.lower_is_better | set(lower_is_better),
+        )
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(name={self.name!r})"
+
+    def build_model(self, seed: int) -> nn.Module:
+        """Return a new model in training mode, initialized from `seed`. The global RNG state is unchanged."""
+        with fork_rng(seed):
+            model = _check_result("model", self._require("model", self._parts.model)(), nn.Module)
+        _check_is_new(model)
+        if not model.training:  # as from_pretrained returns it; otherwise the submodules keep their modes
+            model.train()
+        return model
+
+    def build_optimizer(self, model: nn.Module) -> Optimizer:
+        """Return a new optimizer for `model`."""
+        return _check_result("optimizer", self._require("optimizer", self._parts.optimizer)(model), Optimizer)
+
+    def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:
+        """Return a new learning rate scheduler for `optimizer`, or None if the task has no schedule."""
+        if self._parts.lr_scheduler is None:
+            return None
+        scheduler = _check_result("lr_scheduler", self._parts.lr_scheduler(optimizer), LRScheduler)
+        if isinstance(scheduler, ReduceLROnPlateau):
+            raise TaskError("lr_scheduler returned ReduceLROnPlateau, which needs a metric; use a step-based schedule")
+        return scheduler
+
+    def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
+        """Call the loss function. Strategies use `compute_loss` instead."""
+        return self._require("loss", self._parts.loss)(model, _fresh_containers(batch))
+
+    def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
+        """Run the forward pass under autocast, and return the mean loss with its weight in the global batch."""
+        if self.autocast is None:
+            return BatchLoss.from_output(self.batch_loss(model, batch), batch)
+        with self.autocast_context(next(iter(batch.tensors() or model.parameters())).device):
+            return BatchLoss.from_output(self.batch_loss(model, batch), batch)
+
+    def autocast_context(self, device: torch.device) -> AbstractContextManager[Any]:
+        """Return the context in which forward passes on `device` must run."""
+        if self.autocast is None or device.type == "meta":
+            return nullcontext()
+        # The cache of cast weights would go stale where a strategy updates or gathers weights during forward.
+        return torch.autocast(device.type, self.autocast, cache_enabled=False)
+
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
+        """Return the metrics on `eval_data`, the main one first. Empty without such data, or for a meta model.
+
+        Call this through `evaluate_metrics`, which sets eval mode and protects the training state.
+        """
+        if self._parts.eval_data is None or (device := next(model.parameters()).device).type == "meta":
+            return {}
+        sums, counts = defaultdict[str, float](float), defaultdict[str, float](float)
+        for batch in self._parts.eval_data.in_order(self._parts.eval_batch_size):
+            with self.autocast_context(device):
+                means = self._evaluate_batch(model, batch.to(device))
+            for name, (mean, count) in means.items():
+                sums[name] += mean * count if count else 0.0
+                counts[name] += count
+        return {name: total / counts[name] for name, total in sums.items() if counts[name]}
+
+    def _evaluate_batch(self, model: nn.Module, batch: Batch) -> dict[str, tuple[float, float]]:
+        """Return each metric's mean over `batch` and the number of items that it averages."""
+        metrics = self._parts.metrics(model, _fresh_containers(batch)) if self._parts.metrics else {}
+        try:
+            pairs = {k: v if isinstance(v, tuple) else (v, batch.num_samples) for k, v in metrics.items()}
+            means = {name: (float(mean), float(count)) for name, (mean, count) in pairs.items()}
+        except (AttributeError, TypeError, ValueError, RuntimeError) as error:
+            raise TaskError(
+                f'metrics returned {reprlib.repr(metrics)}; return means over the batch, like {{"accuracy": 0.97}}'
+            ) from error
+        if "loss" not in means:
+            loss = self.compute_loss(model, batch)
+            means["loss"] = loss.mean.item(), batch.num_samples if loss.items is None else loss.items
+        return means
+
+    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
+        """Return a data-parallel rank's loader. `batch` is the global batch size, at least `num_workers`."""
+        source = self._require("train_data", self._parts.train_data)
+        return ShardedBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+
+    def example_batch(self, num_samples: int) -> Batch:
+        """Return a fixed batch of training samples, for tracing and verification."""
+        return self.batches(0, 1, num_samples, 0).take()
+
+    def split_points(self) -> Sequence[str] | None:
+        """Return the names of the submodules that make up the model in execution order, or None if not declared."""
+        return self._parts.split_points
+
+    def sharding_blocks(self, model: nn.Module) -> tuple[Block, ...]:
+        """Return the blocks that are all-gathered one at a time when `model` is sharded.
+
+        They follow `split_points()` if defined, and the module structure otherwise.
+        """
+        return untraced_blocks(model, self.split_points())
+
+    def _require(self, argument: str, part: _T | None) -> _T:
+        if part is None:
+            raise TaskError(f"task {self.name!r} has no {argument}; pass {argument}= to Task.__init__")
+        return part
+
+
+def _fresh_containers(batch: Batch) -> Any:
+    """Return the batch's data in new containers, so that user code may call `batch.pop("labels")`."""
+    return batch.map(lambda tensor: tensor).data
+
+
+def _check_result(argument: str, value: Any, expected: type[_T]) -> _T:
+    if not isinstance(value, expected):
+        raise TaskError(f"{argument} returned a {type(value).__name__}; return a torch {expected.__name__}")
+    return value
+
+
+def _check_is_new(model: nn.Module) -> None:
+    """Raise `TaskError` if `model` reuses a trainable module, which simulated ranks and later runs would share."""
+    for name, module in model.named_modules():
+        if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
+            if id(module) in _BUILT_MODULES:
+                raise TaskError(
+                    f"model returned the same {type(module).__name__}{f' ({name!r})' if name else ''} in two calls; "
+                    "build a new model in each call, or return copy.deepcopy(model)"
+                )
+            _BUILT_MODULES[id(module)] = module

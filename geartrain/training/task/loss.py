@@ -1,0 +1,99 @@
+"""`BatchLoss`, the mean loss of a batch together with its weight in the global mean."""
+
+from __future__ import annotations
+
+import math
+import reprlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.common.errors import TaskError
+from geartrain.training.task.batch import Batch
+
+
+@dataclass(frozen=True)
+class BatchLoss:
+    """The loss of one batch or micro-batch.
+
+        global mean loss = sum(weight * mean) / sum(weight)     over micro-batches and data-parallel ranks
+
+    Attributes:
+        mean: The mean loss, a scalar. It is 0, with zero gradients, if there are no items.
+        weight: The number of items divided by the number of samples in the global batch. Without an item count, each
+            sample is one item, so the weights sum to 1.
+        items: The number of items, such as tokens, that `mean` averages. None if the task does not count them.
+    """
+
+    mean: Tensor
+    weight: float
+    items: float | None = None
+
+    @classmethod
+    def from_output(cls, output: Any, batch: Batch) -> BatchLoss:
+        """Interpret the result of a task's loss function. Raises `TaskError` if it has the wrong form."""
+        mean, count = output if isinstance(output, tuple) and len(output) == 2 else (output, None)
+        if not isinstance(mean, Tensor) or mean.numel() != 1:
+            raise TaskError(
+                f"loss returned {_describe(mean)}; return the mean loss as a scalar tensor, or (mean loss, item count)"
+            )
+        mean = mean.reshape(()) if mean.dim() else mean
+        if count is None:
+            return cls(mean, batch.weight)
+        items = float(batch.num_samples) if mean.is_meta else _item_count(count)
+        return cls(mean if items else _zero_loss(mean), batch.weight * items / batch.num_samples, items)
+
+    def detach(self) -> BatchLoss:
+        """Return this loss without its autograd graph."""
+        return BatchLoss(self.mean.detach(), self.weight, self.items)
+
+    @classmethod
+    def combine(cls, losses: Sequence[BatchLoss]) -> BatchLoss:
+        """Return the detached loss of a batch, given those of its micro-batches."""
+        if len(losses) == 1:
+            return losses[0].detach()
+        weight = sum(loss.weight for loss in losses)
+        mean = torch.stack([loss.mean.detach() * (loss.weight / (weight or 1.0)) for loss in losses]).sum()
+        counts = [loss.items for loss in losses if loss.items is not None]
+        return cls(mean, weight, sum(counts) if counts else None)
+
+
+def _describe(value: Any) -> str:
+    if isinstance(value, Tensor):
+        return f"a tensor of shape {tuple(value.shape)}"
+    return f"{reprlib.repr(value)}, of type {type(value).__name__}"
+
+
+def _item_count(count: Any) -> float:
+    number = count.item() if isinstance(count, Tensor) and count.numel() == 1 else count
+    if not isinstance(number, Real) or not 0 <= float(number) < math.inf:
+        raise TaskError(
+            f"the item count that loss returned is {_describe(number)}; return (mean loss, number of items that it "
+            "averages), such as (loss, (labels != -100).sum())"
+        )
+    return float(number)
+
+
+def _zero_loss(mean: Tensor) -> Tensor:
+    """Replace a mean over no items, usually 0/0, by 0.
+
+    Backward must still run, because it triggers communication. A zero weight would leave the gradients NaN, so they
+    are cleared wherever they arise.
+    """
+    pending: list[Any] = [mean.grad_fn]
+    visited = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in visited and node.next_functions:  # leaf nodes outlive this step
+            visited.add(node)
+            node.register_hook(_clear_nans)
+            pending.extend(child for child, _ in node.next_functions)
+    return mean.nan_to_num() * 0
+
+
+def _clear_nans(grads: Sequence[Tensor | None], _: Any) -> tuple[Tensor | None, ...]:
+    return tuple(grad if grad is None or grad.is_sparse else grad.nan_to_num() for grad in grads)

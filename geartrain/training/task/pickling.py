@@ -1,0 +1,56 @@
+"""Pickling of objects that hold user code, such as lambdas or classes defined in a notebook."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from pathlib import Path
+from types import FunctionType
+from typing import Any, Self
+
+import cloudpickle
+
+from geartrain.common.errors import TaskError
+from geartrain.common.usercode.loader import import_user_file, user_module_path
+
+
+class Cloudpickled:
+    """Mixin that serializes an object with cloudpickle, whichever pickler it is passed to."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        buffer = io.BytesIO()
+        pickler = _UserCodePickler(buffer)
+        try:
+            pickler.dump(self)
+        except (pickle.PicklingError, TypeError, RuntimeError) as error:
+            raise TaskError(
+                f"the task cannot be sent to other processes: {error}.\n"
+                "  create such objects inside its functions; train_data may be a function that returns the dataset"
+            ) from error
+        return _unpickle, (sorted(pickler.user_files), buffer.getvalue())
+
+    def __copy__(self) -> Self:
+        duplicate = object.__new__(type(self))
+        vars(duplicate).update(vars(self))
+        return duplicate
+
+
+class _UserCodePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Records the files loaded as "FILE.py:NAME" that it refers to, which other processes cannot import by name."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.user_files: set[Path] = set()
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, Cloudpickled):
+            return object.__new__, (type(obj),), vars(obj)
+        if isinstance(obj, type | FunctionType) and (path := user_module_path(obj.__module__)):
+            self.user_files.add(path)
+        return super().reducer_override(obj)
+
+
+def _unpickle(user_files: list[Path], payload: bytes) -> Any:
+    for path in user_files:
+        import_user_file(path, path.stem, "task", TaskError)
+    return pickle.loads(payload)

@@ -1,0 +1,38 @@
+"""Seeding and isolation of the global random number generators of PyTorch, NumPy and Python."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+
+def seed_rng(seed: int) -> None:
+    """Seed the global generators, including that of the current CUDA device if CUDA is in use."""
+    # torch.manual_seed would also queue a seed for uninitialized devices, which is slow and cannot be undone.
+    torch.default_generator.manual_seed(seed)
+    if _cuda_devices():
+        torch.cuda.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+
+
+@contextmanager
+def fork_rng(seed: int | None = None) -> Iterator[None]:
+    """Restore the global generators on exit. If `seed` is given, seed them on entry."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    with torch.random.fork_rng(devices=_cuda_devices()):
+        try:
+            if seed is not None:
+                seed_rng(seed)
+            yield
+        finally:
+            random.setstate(python_state)
+            np.random.set_state(numpy_state)
+
+
+def _cuda_devices() -> list[int]:
+    return [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
