@@ -1,64 +1,104 @@
-# Every target brings its own environment: .venv is made where it lacks and follows pyproject.toml.
+# Every target creates the environment that it needs, with the versions in constraints.txt.
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 PYTHON ?= python3
 JOBS ?= 2
+TORCH ?= torch==2.13.0
+# torchvision and timm need PyTorch's default wheel, which on Linux is the CUDA build. It gets a second environment.
+TORCH_CUDA ?= torch==2.14.1 torchvision==0.29.1
 BIN := .venv/bin
-STAMP := .venv/.installed
-# The release that the tests run with; results to the last digit are those of one release.
-TORCH ?= torch>=2.13,<2.14
-# The files with tests of some marks, so that no others are loaded for them.
-marked = $$(grep -rlE --include="test_*.py" "mark\.($(1))\b" tests)
+# Most installed modules are never imported, so Python compiles them on first use instead.
+INSTALL := -m pip install -qq --no-compile -c constraints.txt
+REQUIREMENTS := pyproject.toml constraints.txt
 
-# Hundreds of processes load our modules: each would compile them anew.
+# Tests start hundreds of processes, each of which would otherwise compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help test lint format demo slow docs clean
+# Lists the files that use a marker, which saves collecting all the others.
+marked = $$(grep -rlE --include="test_*.py" "mark\.($(1))\b" tests)
+
+# Emulated networks are tested alone because those tests measure real time. pytest exits with 5 if it selects nothing.
+define run_tier
+	$(BIN)/pytest -q --tier $(1) -n $(JOBS) --dist loadfile -m "not (emu or gpu)"
+	$(BIN)/pytest -q --tier $(1) -m "emu or gpu" $(call marked,emu|gpu) || [ $$? -eq 5 ]
+endef
+
+.PHONY: help test test-quick test-all test-extended test-cuda-build soak lint format demo docs constraints clean
 .DEFAULT_GOAL := help
+.NOTPARALLEL:
 
 help:
-	@echo "make test    the gate: format, lint, types, tests (all but the slow ones)"
-	@echo "make lint    format, lint and types only"
-	@echo "make format  rewrite the sources to the format"
-	@echo "make slow    the slow tests"
-	@echo "make docs    the pages as a site in build/site"
-	@echo "make demo    a short tour"
-	@echo "make clean   remove .venv, caches and builds"
+	@echo "make demo         train a small model and write a report"
+	@echo "make test         lint, then test every package and integration"
+	@echo "make test-all     also full matrices, browser, trackers and other frameworks"
+	@echo "make soak         long fuzzing, fault-injection and convergence runs"
+	@echo "make lint         check formatting, style, import layers and types"
+	@echo "make format       format the sources"
+	@echo "make docs         build the documentation in build/site"
+	@echo "make constraints  pin the versions that are installed in .venv"
+	@echo "make clean        remove environments, caches and builds"
 
-# Most of the modules that are installed are never loaded. What is loaded is compiled then; PyTorch here, and so only once.
-$(STAMP): pyproject.toml
-	@test -x $(BIN)/python || { echo "making .venv"; $(PYTHON) -m venv .venv; }
-	@echo "installing geartrain and its tools into .venv (the first time takes minutes)"
-	@$(BIN)/python -m pip install -qq --no-compile -e '.[dev]' '$(TORCH)'
+.venv/.base: $(REQUIREMENTS)
+	@echo "installing geartrain into .venv (the first time takes a few minutes)"
+	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	@$(BIN)/python $(INSTALL) -e . '$(TORCH)'
 	@$(BIN)/python -c "import torch._dynamo"
 	@touch $@
 
-lint: $(STAMP)
+.venv/.dev: .venv/.base
+	@echo "installing the test tools, Transformers and Lightning"
+	@$(BIN)/python $(INSTALL) -e '.[dev,docs,lightning,pandas,transformers]' '$(TORCH)'
+	@touch $@
+
+.venv/.all: .venv/.dev
+	@echo "installing experiment trackers and other frameworks"
+	@$(BIN)/python $(INSTALL) -e '.[libraries,trackers]' '$(TORCH)'
+	@touch $@
+
+.venv-cuda/.all: $(REQUIREMENTS)
+	@echo "installing the CUDA build of PyTorch into .venv-cuda (6 GB)"
+	@test -x .venv-cuda/bin/python || $(PYTHON) -m venv .venv-cuda
+	@.venv-cuda/bin/python $(INSTALL) -e . $(TORCH_CUDA) timm transformers hypothesis pytest pytest-timeout pytest-xdist
+	@touch $@
+
+lint: .venv/.dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/lint-imports --no-cache
+	$(BIN)/lint-imports
 	$(BIN)/mypy
 
-format: $(STAMP)
+format: .venv/.dev
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-# Tests that start processes run after the others, and those of emulated networks alone, since they look at real times.
-# pytest says 5 when it selects none.
-test: lint
-	$(BIN)/pytest -q -n $(JOBS) --dist loadgroup -m "not (multi or emu or gpu or slow)"
-	$(BIN)/pytest -q -n $(JOBS) --dist loadfile -m "multi and not (emu or gpu or slow)" $(call marked,multi)
-	$(BIN)/pytest -q -m "(emu or gpu) and not slow" $(call marked,emu|gpu) || [ $$? -eq 5 ]
+test: lint test-quick
 
-slow: $(STAMP)
-	$(BIN)/pytest -q -m slow || [ $$? -eq 5 ]
+test-quick: .venv/.dev
+	$(call run_tier,quick)
 
-docs: $(STAMP)
+test-all: test test-extended test-cuda-build
+
+test-extended: .venv/.all
+	$(call run_tier,extended)
+
+test-cuda-build: .venv-cuda/.all
+	.venv-cuda/bin/pytest -q -n $(JOBS) -m cuda_build $(call marked,cuda_build)
+
+soak: .venv/.all
+	$(BIN)/pytest -q -m slow
+
+docs: .venv/.dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
 
-demo: $(STAMP)
+demo: .venv/.base
 	@$(BIN)/python examples/demo.py
 
+# PyTorch and the packages that it pins are left out, so that TORCH can select any supported release.
+constraints: .venv/.all .venv-cuda/.all
+	{ echo '# Versions that the tests run with. To upgrade, empty this file and run `make clean constraints`.'; \
+	  { $(BIN)/pip list --format freeze; .venv-cuda/bin/pip list --format freeze | grep ^timm=; } \
+	  | grep -viE '^((geartrain|pip|setuptools|torch|triton)==|nvidia|cuda)' | sort -f; } > constraints.txt
+
 clean:
-	rm -rf .venv build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .venv .venv-cuda build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -22,7 +22,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize("ranks", [2, 4, 8])
+@pytest.mark.parametrize("ranks", [2, *(pytest.param(count, marks=pytest.mark.slow) for count in (4, 8))])
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_simulated_library_output_matches_torchrun(script, ranks, tmp_path, monkeypatch):
     if importlib.util.find_spec(SCRIPTS[script]) is None:

@@ -1,0 +1,39 @@
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    name: ${{ matrix.name }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: all tests, os: ubuntu-latest, torch: 2.13.0, target: test-all }
+          # Most tests use the simulator, which needs 2.10. Types are checked against the pinned release only.
+          - { name: oldest PyTorch, os: ubuntu-latest, torch: 2.10.0, target: test-quick }
+          - { name: newest PyTorch, os: ubuntu-latest, torch: 2.14.1, target: test-quick }
+          - { name: macOS, os: macos-latest, torch: 2.13.0, target: test-quick }
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - name: Free disk space for two PyTorch environments
+        if: matrix.target == 'test-all'
+        run: sudo rm -rf "$ANDROID_HOME"
+      - run: make ${{ matrix.target }} TORCH=torch==${{ matrix.torch }}
