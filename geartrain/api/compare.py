@@ -51,7 +51,7 @@ def compare(
 
     Args:
         task, workload, strategies, cluster, workers, batch, engine, compute, batch_split: See `geartrain.Run`.
-        `strategies`, `cluster` and `workers` also accept several values.
+            `strategies`, `cluster` and `workers` also accept several values.
         steps: Number of training steps. Default: 50 for a task, up to 500 with a target, 3 for a workload.
         seed: Seed for the weights, the data order and the cluster's jitter.
         target_loss: Stop a run when its mean loss over 10 steps is at most this.

@@ -28,7 +28,7 @@ def predict(
 
     Args:
         workload, task, cluster, strategies, workers, batch, compute, batch_split: See `geartrain.Run`. `cluster`,
-        `strategies` and `workers` also accept several values.
+            `strategies` and `workers` also accept several values.
         batch_per_worker: Local batch size, as an alternative to `batch`.
         simulate: Simulate a few steps on meta tensors instead of using the analytical models.
 

@@ -54,7 +54,7 @@ def sweep(
             "workers", "batch", "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops", or any other
             key of a cluster file.
         workload, task, cluster, strategies, workers, batch, compute, batch_split: Values for the parameters that are
-        not varied; see `geartrain.Run`.
+            not varied; see `geartrain.Run`.
         batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32.
         simulate: Simulate each point on meta tensors instead of using the analytical models.
         progress: See `geartrain.compare`.
