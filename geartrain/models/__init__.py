@@ -50,7 +50,7 @@ def get_workload(text: str) -> Workload:
             (see `geartrain.models.options`).
 
     Raises:
-        UnknownName: If the name, an option or its value is unknown.
+        UnknownNameError: If the name, an option or its value is unknown.
         TaskError: If the model cannot be traced.
     """
     return _build_workload(text, _source_mtime(parse_workload_name(text)[0]))

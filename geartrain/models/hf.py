@@ -52,7 +52,7 @@ def hf_workload(hub_name: str, options: WorkloadOptions | None = None, *, name: 
         name: Workload name. Defaults to "hf:HUB_NAME".
 
     Raises:
-        UnknownName: If the name is not built in, and `transformers` is missing or does not know it.
+        UnknownNameError: If the name is not built in, and `transformers` is missing or does not know it.
         TaskError: If the file is not a valid configuration.
         ConfigurationError: If it is an unsupported variant of its model family.
     """

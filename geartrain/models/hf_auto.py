@@ -32,7 +32,7 @@ def auto_workload(hub_name: str, options: WorkloadOptions, *, name: str) -> Work
 
     Raises:
         ConfigurationError: If `transformers` is not installed.
-        UnknownName: If the configuration is not found.
+        UnknownNameError: If the configuration is not found.
         TaskError: If the model cannot be built.
     """
     transformers = _import_transformers(hub_name)

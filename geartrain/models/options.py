@@ -49,7 +49,7 @@ def parse_workload_name(text: str) -> tuple[str, WorkloadOptions]:
 
     Raises:
         ConfigurationError: If an option is not `key=value` or is repeated.
-        UnknownName: If a common option has an unknown value.
+        UnknownNameError: If a common option has an unknown value.
     """
     name, colon, tail = text.rpartition(":")
     if not colon or "=" not in tail:
@@ -75,7 +75,7 @@ def resolve_model_options(
         defaults: All options. A value must have the type of its default; a tuple lists the allowed values.
 
     Raises:
-        UnknownName: If an option or choice is unknown.
+        UnknownNameError: If an option or choice is unknown.
         ConfigurationError: If a value has the wrong type or is out of range.
     """
     values = {key: default[0] if isinstance(default, tuple) else default for key, default in defaults.items()}

@@ -37,7 +37,7 @@ def user_workload(path: Path, function: str, options: WorkloadOptions | None = N
     Raises:
         TaskError: If the file, its return value or the model is unusable. If the model reads tensor values, the message
             names the line.
-        UnknownName: If the file has no such function.
+        UnknownNameError: If the file has no such function.
     """
     options, reference = options or WorkloadOptions(), f"{path}:{function}"
     factory = load_user_function(path, function, "model", TaskError)

@@ -150,7 +150,7 @@ def parse(text: str) -> Strategy:
     level or under `[strategy]`, as `geartrain plan` writes it. Options after the path override those in the file.
 
     Raises:
-        UnknownName: If the strategy or an option does not exist.
+        UnknownNameError: If the strategy or an option does not exist.
         StrategyError: If a value or the file is invalid.
 
     Example:

@@ -44,7 +44,7 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
         progress: Receives a message before each prediction or simulation.
 
     Raises:
-        CannotFit: If no configuration fits in memory.
+        InsufficientMemoryError: If no configuration fits in memory.
         ConfigurationError: If no configuration is valid.
     """
     predict = Predictor(request, progress)

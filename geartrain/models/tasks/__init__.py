@@ -46,7 +46,7 @@ def get_task(name: str) -> Task:
             simulation); or "path/to/file.py:NAME" for a `Task` object, or a function or class that returns one.
 
     Raises:
-        UnknownName: If the name is unknown.
+        UnknownNameError: If the name is unknown.
         TaskError: If the file or class cannot be used.
     """
     if name in TASKS:

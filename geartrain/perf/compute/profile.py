@@ -169,7 +169,7 @@ def load_profile(name_or_path: str) -> DeviceProfile:
     """Load a built-in profile by name, or a profile file by path.
 
     Raises:
-        UnknownName: If there is no built-in profile of that name.
+        UnknownNameError: If there is no built-in profile of that name.
         ConfigurationError: If the file is not a valid profile.
     """
     if name_or_path.endswith(".json") or "/" in name_or_path:

@@ -36,7 +36,7 @@ def with_dtype(workload: Workload, dtype: str) -> Workload:
         dtype: "fp32", "tf32", "bf16", "fp16" or "bf16_mixed".
 
     Raises:
-        UnknownName: If `dtype` is not supported.
+        UnknownNameError: If `dtype` is not supported.
         ConfigurationError: If the workload is not in fp32.
     """
     if dtype not in DTYPES:
@@ -199,7 +199,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
         mode: "none", "blocks", "all" (also layers outside blocks, except the loss), or block indices such as "0-11+20".
 
     Raises:
-        UnknownName: If `mode` is invalid.
+        UnknownNameError: If `mode` is invalid.
         ConfigurationError: If the model has no blocks or an index is out of range.
     """
     if not is_checkpointing_mode(mode):
