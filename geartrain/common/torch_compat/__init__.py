@@ -28,6 +28,7 @@ from geartrain.common.torch_compat.operations import run_backward as run_backwar
 from geartrain.common.torch_compat.operations import tree_map as tree_map
 from geartrain.common.torch_compat.operations import wait_for_async_tensor as wait_for_async_tensor
 from geartrain.common.torch_compat.operations import without_dispatch as without_dispatch
+from geartrain.common.torch_compat.operations import without_subclass_overrides as without_subclass_overrides
 from geartrain.common.torch_compat.process_groups import CollectiveBuffers as CollectiveBuffers
 from geartrain.common.torch_compat.process_groups import CollectiveCall as CollectiveCall
 from geartrain.common.torch_compat.process_groups import ForwardCall as ForwardCall

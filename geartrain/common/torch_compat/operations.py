@@ -72,6 +72,12 @@ def without_dispatch() -> AbstractContextManager[None]:
     return guard
 
 
+def without_subclass_overrides() -> AbstractContextManager[None]:
+    """Return a context manager in which tensor subclasses' `__torch_function__` is not called."""
+    guard: AbstractContextManager[None] = torch._C.DisableTorchFunctionSubclass()
+    return guard
+
+
 def record_allocations(run: Callable[[], object]) -> list[int]:
     """Call `run` and return this thread's CPU tensor allocations in bytes, in order. Frees are negative.
 

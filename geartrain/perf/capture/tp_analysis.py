@@ -5,7 +5,8 @@
     row-parallel       each rank multiplies its slice, and an all-reduce restores the full output
 
 Attention is thus sharded by head and an MLP by feature. A layer stays unsharded if, before the next linear layer, its
-output is combined with an unsharded tensor, normalized, returned or added to a residual.
+output is combined with an unsharded tensor, normalized, returned or added to a residual. The pairs in a Transformers
+model's own TP plan take precedence. Either way a pair is only a proposal, which is verified before training.
 
 Source: Shoeybi et al.: Megatron-LM (2019, arXiv 1909.08053, section 3).
 """
@@ -13,7 +14,8 @@ Source: Shoeybi et al.: Megatron-LM (2019, arXiv 1909.08053, section 3).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
@@ -39,6 +41,35 @@ _SHARDABLE_OPS = frozenset(
 """Operators that treat features or heads independently."""
 
 
+def is_linear(module: nn.Module) -> bool:
+    """Return whether `module` is a linear layer without further state, including Transformers' transposed `Conv1D`."""
+    names = {name for name, _ in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False))}
+    linear = isinstance(module, nn.Linear) or type(module).__name__ == "Conv1D"
+    return linear and names - {"bias"} == {"weight"} and module.get_parameter("weight").dim() == 2
+
+
+def output_dim(layer: nn.Module) -> int:
+    """Return the dimension of a linear layer's weight that indexes output features."""
+    return 0 if isinstance(layer, nn.Linear) else 1
+
+
+def _declared_pairs(model: nn.Module) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the column and row layers of each module, according to the TP plans of Transformers configurations."""
+    styles = dict[str, str]()
+    for module in model.modules():
+        styles |= getattr(getattr(module, "config", None), "base_model_tp_plan", None) or {}
+    for path, module in model.named_modules() if styles else ():
+        layers = {
+            f"{path}.{name}": str(style)
+            for name, child in module.named_children()
+            for pattern, style in styles.items()
+            if fnmatchcase(f".{path}.{name}", f"*.{pattern}") and is_linear(child)
+        }
+        columns, rows = ([name for name in layers if kind in layers[name]] for kind in ("colwise", "rowwise"))
+        if columns and rows:
+            yield columns, rows
+
+
 def analyze_tensor_parallelism(
     model: nn.Module, run: Callable[[], Any]
 ) -> tuple[tuple[TPPair, ...], tuple[SequenceBlock, ...]]:
@@ -60,7 +91,7 @@ def analyze_tensor_parallelism(
         for name, module in blocks
     ]
     for name, module in model.named_modules():
-        if type(module) is nn.Linear:
+        if is_linear(module):
             hooks.append(module.register_forward_pre_hook(lambda _, inputs, name=name: flow.enter(name, inputs)))
             hooks.append(module.register_forward_hook(lambda _, inputs, output, name=name: flow.leave(name, output)))
     hooks += [
@@ -97,6 +128,8 @@ class _LinearDataflow(DispatchMode):
     def enter(self, name: str, inputs: Any) -> None:
         """Record the start of a linear layer. Its output is sharded unless its input is."""
         sources = self._sources(inputs)
+        if sources <= self.unshardable:  # e.g. a gate whose output has reached the residual stream
+            sources = frozenset()
         self._sp_analysis.enter_linear(name, inputs, bool(sources))
         self.unshardable |= {name} if name in self.input_sources else set()  # a layer that runs twice
         self.input_sources[name] = sources
@@ -153,8 +186,8 @@ class _LinearDataflow(DispatchMode):
         return {name for names in owners.values() if len(names) > 1 for name in names}
 
     def _out_features(self, name: str) -> int:
-        features: int = self._model.get_submodule(name).out_features  # type: ignore[assignment]
-        return features
+        layer = self._model.get_submodule(name)
+        return layer.get_parameter("weight").shape[output_dim(layer)]
 
     def tp_pairs(self, result: Any) -> tuple[TPPair, ...]:
         """Return the groups of column- and row-parallel layers, given the model's output."""
@@ -166,16 +199,24 @@ class _LinearDataflow(DispatchMode):
         in_several_groups = {
             name for sources in groups for name in sources if sum(name in other for other in groups) > 1
         }
-        return tuple(
-            TPPair(
-                columns=tuple(name for name in self.input_sources if name in sources),
-                rows=tuple(rows),
-                num_slices=math.gcd(
-                    *(self._num_heads.get(name, 0) for name in sources), *map(self._out_features, sources)
-                ),
-            )
+        usable = self.input_sources.keys() - self._tied_modules()
+        pairs = [pair for pair in _declared_pairs(self._model) if usable >= {*pair[0], *pair[1]}]
+        unshardable |= {name for columns, rows in pairs for name in (*columns, *rows)}
+        pairs += [
+            (list(sources), rows)
             for sources, rows in groups.items()
             if not sources & (unshardable | in_several_groups) and not unshardable & {*rows}
+        ]
+        order = {name: index for index, name in enumerate(self.input_sources)}
+        return tuple(
+            TPPair(
+                columns=tuple(sorted(columns, key=order.__getitem__)),
+                rows=tuple(rows),
+                num_slices=math.gcd(
+                    *(self._num_heads.get(name, 0) for name in columns), *map(self._out_features, columns)
+                ),
+            )
+            for columns, rows in sorted(pairs, key=lambda pair: order[pair[1][0]])
         )
 
 
