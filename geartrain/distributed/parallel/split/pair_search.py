@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -19,10 +18,10 @@ _TOTAL_WIDTH = re.compile(r"(embed|inner|attn)_dim|(hidden|all_head)_size|d_mode
 
 def common_caller(probe: ModelProbe, names: Sequence[str]) -> str:
     """Return the innermost module that contains all of `names` and is itself called."""
-    path = list(os.path.commonprefix([name.split(".")[:-1] for name in names]))
-    while path and not probe.calls[".".join(path)]:
-        path.pop()
-    return ".".join(path)
+    path = names[0]
+    while path and not (probe.calls[path] and all(name.startswith(f"{path}.") for name in names)):
+        path = path.rpartition(".")[0]
+    return path
 
 
 def search_pairs(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
@@ -25,7 +25,7 @@ from geartrain.distributed.parallel.split.base import ModuleSplit, main_input, s
 from geartrain.distributed.parallel.split.experts import ExpertSplit, TableSplit, count_experts
 from geartrain.distributed.parallel.split.linear import TensorSplit
 from geartrain.distributed.parallel.split.pair_search import common_caller, search_pairs, verified
-from geartrain.distributed.parallel.split.probe import ModelProbe
+from geartrain.distributed.parallel.split.probe import ModelProbe, widened
 from geartrain.distributed.parallel.split.verify import (
     SplitMismatchError,
     verify_block,
@@ -38,6 +38,7 @@ from geartrain.perf.capture.blocks import block_names
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism, is_linear
 from geartrain.perf.layout import Axes, BlockPlan, ParallelLayout, without
 from geartrain.perf.workload.spec import TPPair
+from geartrain.training.task.definition import BatchLoss, Task
 
 PROBE_SAMPLES = 2
 """Number of samples in the batch that splits are verified on."""
@@ -70,22 +71,25 @@ def has_splits(layout: ParallelLayout) -> bool:
     return any(plan.tensor or plan.context or plan.expert for plan in layout.plans)
 
 
-def plan_splits(
-    model: nn.Module, loss: Callable[[nn.Module], Tensor], layout: ParallelLayout, device: torch.device
-) -> SplitPlan:
+def plan_splits(task: Task, model: nn.Module, layout: ParallelLayout, device: torch.device) -> SplitPlan:
     """Find and verify the splits that `layout` asks for. This needs no process group, and is deterministic.
 
     Args:
+        task: Provides the loss function and an example batch.
         model: Unsplit model, possibly on the meta device. It is neither run nor modified.
-        loss: Computes the loss of a model on a fixed batch of `PROBE_SAMPLES` samples, in float32 or wider.
         layout: Layout, including its pipeline split points.
-        device: Device of that batch.
+        device: Device to verify on.
 
     Raises:
         StrategyError: If a requested kind of parallelism applies nowhere, or would change the result.
     """
     if not has_splits(layout):
         return SplitPlan()
+    batch = task.example_batch(PROBE_SAMPLES).to(device).map(widened)
+
+    def loss(model: nn.Module) -> Tensor:
+        return BatchLoss.from_output(task.batch_loss(model, batch), batch).mean  # without autocast
+
     # A new thread is free of the caller's autocast, gradient and dispatch modes, such as the simulator's.
     with seeded(0, device), ThreadPoolExecutor(1) as thread:
         return thread.submit(lambda: _SplitPlanner(ModelProbe(model, loss, device), layout).plan()).result()
