@@ -198,7 +198,8 @@ class ElasticRun:
 
     def _state_transfer_time(self, checkpoint: CheckpointMetadata, worker: int) -> float:
         """Return the seconds a joining worker takes to receive a peer's state."""
-        size = sum(path.stat().st_size for path in checkpoint.state_folder(0).iterdir())
+        files = [*checkpoint.path.glob("*.distcp"), *checkpoint.state_folder(0).iterdir()]
+        size = sum(path.stat().st_size for path in files)
         peer = next(other for other in range(self._workers) if other != worker)
         return self._full_placement.route(peer, worker).latency + size / self._full_placement.bandwidth(peer, worker)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, TaskError
@@ -328,17 +329,15 @@ class _WorkerLoop:
         checkpoint_manager = self._checkpoint_manager
         if checkpoint_manager is None:
             return 0
-        state = checkpoint_manager.load()
-        if state is None:
-            checkpoint_manager.restore_rng_and_clock(None)
-            return 0
-        with uncharged():
-            self._worker.load_state_dict(state["worker"])
-            self._batches.load_state_dict(state["batches"])
+        checkpoint_manager.restore(self._worker, partial(self._load_state, checkpoint_manager))
+        return checkpoint_manager.first_step
+
+    def _load_state(self, checkpoint_manager: CheckpointManager, state: dict[str, Any]) -> None:
+        self._worker.load_state_dict(state["worker"])
+        self._batches.load_state_dict(state["batches"])
         if self._monitor and state["watch"]:
             self._monitor.load_state_dict(state["watch"])
-        if checkpoint_manager.has_same_num_workers:
-            self._losses, self._samples = state["losses"], state["samples"]
-        checkpoint_manager.restore_rng_and_clock(state["random"])
+        if checkpoint_manager.has_same_layout:
+            self._losses = [None if loss is None else float(loss) for loss in state["losses"]]
+            self._samples = int(state["samples"])
         self._paused_seconds = checkpoint_manager.checkpoint_time - state["time"]
-        return checkpoint_manager.first_step

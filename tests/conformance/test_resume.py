@@ -21,8 +21,8 @@ from geartrain.training.checkpoint.manager import (
     list_checkpoints,
     merge_earlier_logs,
     read_checkpoint_metadata,
+    read_rank_state,
 )
-from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import (
     check_applies,
@@ -70,8 +70,8 @@ def train(text, folder, steps, *, workers, resume=None, engine=ENGINE, task=None
 
 def weights(folder):
     """All tensors of the last checkpoint, of all ranks."""
-    ranks = sorted(latest_checkpoint(folder).glob("rank-*"))
-    return [tensor for rank in ranks for tensor in tensors(read_state(rank))]
+    saved = read_checkpoint_metadata(latest_checkpoint(folder))
+    return tensors([read_rank_state(saved, position, {}) for position in range(len(saved.ranks))])
 
 
 def tensors(state):

@@ -23,8 +23,8 @@ from geartrain.training.checkpoint.manager import (
     find_last_valid_checkpoint,
     merge_earlier_logs,
     read_checkpoint_metadata,
+    read_rank_state,
 )
-from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
 from tests.fuzzing import commands, mutations
@@ -78,7 +78,7 @@ def checkpoints(random, folder):
     else:
         changed.write_bytes(mutations.corrupt_bytes(random, changed.read_bytes()))
         checksum = hashlib.sha256(changed.read_bytes()).hexdigest()
-        for names, name in ((told["log"], changed.name), (told["state"], f"{changed.parent.name}/{changed.name}")):
+        for names, name in ((told["log"], changed.name), (told["state"], str(changed).removeprefix(f"{last}/"))):
             if name in names:
                 names[name] = checksum
     if random.random() < 0.7 and isinstance(told, dict):
@@ -88,7 +88,7 @@ def checkpoints(random, folder):
         saved = read_checkpoint_metadata(found)
         with warnings.catch_warnings(action="ignore"):
             for position in range(len(saved.ranks)):
-                read_state(saved.state_folder(position))
+                read_rank_state(saved, position, {})
         merge_earlier_logs(record, saved)
 
 

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
-from pickle import UnpicklingError
 
 from geartrain.common.errors import RunError
 from geartrain.engines.launch.outcome import LaunchOutcome
@@ -158,10 +157,10 @@ def _recover_killed_logs(record: RunRecord, start: AttemptStart | None, outcome:
 
 def _load_checkpointed_log(empty: RankLog, folder: Path, since: float) -> RankLog:
     log = RankLog(empty.rank, empty.role)
-    for path in sorted(folder.glob(f"*-{log.rank:03d}.pickle")):
+    for path in sorted(folder.glob(f"*-{log.rank:03d}.json")):
         try:
             part = load_log_segment(path.read_bytes())
-        except (OSError, UnpicklingError):
+        except (OSError, ValueError):
             continue  # its times are missing, and nothing else depends on them
         if part.since >= since:
             log.ops += part.log.ops

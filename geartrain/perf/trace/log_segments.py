@@ -8,13 +8,15 @@ are prefixed with the process index.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from itertools import groupby
 from operator import attrgetter
-from pickle import UnpicklingError
+from typing import Any
 
-from geartrain.perf.trace.log import BlockedInterval, CommOp, OpKey, RankLog, RunRecord, Span, StepMark
-from geartrain.perf.trace.restricted_pickle import restricted_loads
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.read import validate_dataclass
+from geartrain.common.tagged_json import dump_tagged_json, load_tagged_json
+from geartrain.perf.trace.log import BlockedInterval, CommOp, OpKey, RankLog, RunRecord, StepMark
 
 
 @dataclass(frozen=True)
@@ -36,17 +38,23 @@ class LogSegment:
     link_bytes: dict[str, float]
 
 
-_ALLOWED_CLASSES = {
-    kind.__name__: kind.__module__ for kind in (BlockedInterval, CommOp, LogSegment, RankLog, Span, StepMark)
-}
+def dump_log_segment(segment: LogSegment) -> bytes:
+    """Serialize a log segment as JSON."""
+    return dump_tagged_json(segment, _encode_entry)
+
+
+def _encode_entry(value: Any) -> dict[str, Any]:
+    if is_dataclass(value):
+        return {attribute.name: getattr(value, attribute.name) for attribute in fields(value)}
+    return {"$float": str(float(value))}  # a logged NumPy or PyTorch scalar
 
 
 def load_log_segment(data: bytes) -> LogSegment:
-    """Unpickle a log segment. Raises `UnpicklingError` if the data is corrupt or of another type."""
-    segment = restricted_loads(data, lambda module, name: _ALLOWED_CLASSES.get(name) == module)
-    if not isinstance(segment, LogSegment):
-        raise UnpicklingError(f"it holds a {type(segment).__name__}, no part of a log")
-    return segment
+    """Parse the output of `dump_log_segment`. Raises `ValueError` if the data is corrupt or of another type."""
+    try:
+        return validate_dataclass(LogSegment, load_tagged_json(data), "the file", "log segment", ConfigurationError)
+    except ConfigurationError as error:
+        raise ValueError(str(error)) from error
 
 
 @dataclass

@@ -53,6 +53,10 @@ class Single(Strategy):
         _require_single_worker(num_workers)
         return Roles()
 
+    @property
+    def portable_state(self) -> bool:
+        return True
+
     def bind(self, ctx: Context, task: Task) -> Worker:
         return TaskWorker(
             ctx, task, self.attach, num_microbatches=self.num_microbatches if self.num_microbatches > 1 else None

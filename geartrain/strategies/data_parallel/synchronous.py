@@ -87,6 +87,10 @@ class Synchronous(Strategy):
     exchange: AllReduceAlgorithm = "native"
     num_microbatches: Count = 1
 
+    @property
+    def portable_state(self) -> bool:
+        return True
+
     def bind(self, ctx: Context, task: Task) -> Worker:
         return TaskWorker(
             ctx, task, self.attach, num_microbatches=self.num_microbatches if self.num_microbatches > 1 else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch
 
@@ -171,11 +171,3 @@ class FSDP(Strategy):
         if placement.num_workers == 1 and not self.cpu_offload:
             return Single(num_microbatches=self.num_microbatches).cost(workload, placement, batch, compute_model)
         return fsdp_cost(workload, placement, batch, compute_model, self._layout(placement.num_workers))
-
-    def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        from geartrain.distributed.parallel.apply.fsdp import reshard_fsdp_state
-
-        tp, size = self.tp, self.dp_shard or num_workers // self.tp
-        shard_ranks = range(rank % tp, len(states), tp)[: self.dp_shard or None]  # had the same parameters among them
-        state: dict[str, Any] = reshard_fsdp_state([states[worker] for worker in shard_ranks], rank // tp % size, size)
-        return state

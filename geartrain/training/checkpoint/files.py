@@ -1,21 +1,26 @@
 """Finding, verifying and reading checkpoint files.
 
 FOLDER/step-00000020/checkpoint.json    run identity and checksums of all other files; written last
-FOLDER/step-00000020/rank-000/          one rank's state, as a standalone PyTorch checkpoint
-FOLDER/log/00000020-000.pickle          the rank's log since the previous checkpoint
+FOLDER/step-00000020/.metadata          with *.distcp: model and optimizer, as a PyTorch distributed checkpoint
+FOLDER/step-00000020/structure/         the names of its tensors and its other values, as JSON
+FOLDER/step-00000020/rank-000/          the rest of one rank's state, as JSON and safetensors
+FOLDER/log/00000020-000.json            the rank's log since the previous checkpoint
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import warnings
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from pickle import UnpicklingError
-from typing import Any
+from typing import Annotated, Any
+
+from pydantic import Field, NonNegativeFloat, NonNegativeInt
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import validate_dataclass
@@ -24,10 +29,15 @@ from geartrain.perf.trace.log import RunRecord
 from geartrain.perf.trace.log_segments import LogSegment, load_log_segment, merge_log_segments
 from geartrain.training.core.strategy import Strategy
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 """Version of the checkpoint folder layout."""
 
-METADATA_FILE, LOG_DIR = "checkpoint.json", "log"
+METADATA_FILE, LOG_DIR, STAGING_DIR = "checkpoint.json", "log", "staging"
+
+Checksums = Mapping[
+    Annotated[str, Field(pattern=r"^([\w-]+/)?\.?\w[\w.-]*$")], Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+]
+"""SHA-256 digests by relative file name. The pattern excludes names that lead out of the folder."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +47,7 @@ class CheckpointMetadata:
     Attributes:
         step: Number of completed training steps.
         run: Values that identify the run, such as strategy, task and seed.
+        portable: The strategy's `portable_state`.
         num_workers, num_services: Number of ranks that saved. Lost workers are not counted.
         moment: Time of the checkpoint on the run's clock, in seconds.
         process: Number of times the run had been resumed before this checkpoint.
@@ -46,15 +57,16 @@ class CheckpointMetadata:
     """
 
     path: Path
-    step: int
+    step: NonNegativeInt
     run: dict[str, Any]
+    portable: bool
     num_workers: int
-    num_services: int
-    moment: float
-    process: int
-    ranks: Sequence[int]
-    state: Mapping[str, str]
-    log: Mapping[str, str]
+    num_services: NonNegativeInt
+    moment: NonNegativeFloat
+    process: NonNegativeInt
+    ranks: Sequence[NonNegativeInt]
+    state: Checksums
+    log: Checksums
 
     def state_folder(self, position: int) -> Path:
         """Return the folder holding the state of `ranks[position]`."""
@@ -62,13 +74,17 @@ class CheckpointMetadata:
 
     def check_resumable(self, run: Mapping[str, Any], strategy: Strategy, num_workers: int, num_services: int) -> None:
         """Raise `ConfigurationError` if the checkpoint is from another run or cannot be resumed at this size."""
-        mismatches = [f"{key} {self.run.get(key)!r}, here {run[key]!r}" for key in run if self.run.get(key) != run[key]]
+        keys = [key for key in run if key != "strategy" or not (self.portable and strategy.portable_state)]
+        mismatches = [
+            f"{key} {self.run.get(key)!r}, here {run[key]!r}" for key in keys if self.run.get(key) != run[key]
+        ]
         if mismatches:
             raise ConfigurationError(
                 f"the checkpoint {str(self.path)!r} is of another run: {'; '.join(mismatches)}.\n"
                 "  continue with the options that it was made with, or start a new one in another folder"
             )
-        if num_workers != self.num_workers and strategy.on_resize == "refused":
+        same_strategy = self.run.get("strategy") == run["strategy"]
+        if same_strategy and num_workers != self.num_workers and strategy.on_resize == "refused":
             raise ConfigurationError(
                 f"the checkpoint {str(self.path)!r} was saved by {self.num_workers} worker(s), and {strategy.name} "
                 f"cannot resume from it with {num_workers}: its state belongs to each worker.\n"
@@ -81,6 +97,7 @@ class CheckpointMetadata:
 
     def verify_checksums(self, position: int | None = None) -> None:
         """Raise `ConfigurationError` for the first corrupt state file of `ranks[position]`, or of any rank."""
+        check_no_links(self.path)
         prefix = "" if position is None else f"{self.state_folder(position).name}/"
         for name, checksum in self.state.items():
             if name.startswith(prefix) and file_checksum(self.path / name) != checksum:
@@ -111,11 +128,12 @@ def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
 def list_checkpoints(folder: Path) -> list[Path]:
     """Return the complete checkpoints in `folder`, oldest first."""
     candidates = [path for path in folder.glob("step-*") if (path / METADATA_FILE).is_file()]
-    return sorted(path for path in candidates if path.name.removeprefix("step-").isdigit())
+    return sorted(path for path in candidates if path.name.removeprefix("step-").isdecimal())
 
 
 def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ...]]:
     """Return the newest checkpoint with valid checksums, and an error message for each newer one."""
+    check_no_links(folder)
     problems: list[str] = []
     for path in reversed(list_checkpoints(folder)):
         try:
@@ -137,6 +155,17 @@ def latest_checkpoint(folder: Path) -> Path | None:
     return checkpoint
 
 
+def check_no_links(folder: Path) -> None:
+    """Raise `ConfigurationError` if `folder` or anything in it is a symbolic link, which could lead out of the run."""
+    contents = (Path(parent, name) for parent, folders, files in os.walk(folder) for name in folders + files)
+    for path in chain([folder], contents):
+        if path.is_symlink():
+            raise ConfigurationError(
+                f"{str(path)!r} is a symbolic link; checkpoints are not read, written or deleted through links\n"
+                "  replace it with a copy, or put the whole run folder on the other disk"
+            )
+
+
 def file_checksum(path: Path) -> str:
     """Return a file's SHA-256 digest, or "" if it is unreadable or not a regular file (which may be endless)."""
     try:
@@ -148,10 +177,10 @@ def file_checksum(path: Path) -> str:
         return ""
 
 
-def folder_checksums(folder: Path, relative_to: Path) -> dict[str, str]:
-    """Return the checksum of every file under `folder`, keyed by its path relative to `relative_to`."""
-    files = sorted(path for path in folder.rglob("*") if path.is_file())
-    return {path.relative_to(relative_to).as_posix(): file_checksum(path) for path in files}
+def folder_checksums(folder: Path, relative_to: Path, known: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return the checksum of every file under `folder` by its path relative to `relative_to`, reusing `known` ones."""
+    names = sorted(path.relative_to(relative_to).as_posix() for path in folder.rglob("*") if path.is_file())
+    return {name: (known or {}).get(name) or file_checksum(relative_to / name) for name in names}
 
 
 # --- logs of resumed runs ---
@@ -192,9 +221,9 @@ def _read_valid_log_segments(
             path = log_segment_path(logs, step, rank)
             try:
                 if file_checksum(path) != metadata.log.get(path.name):
-                    raise UnpicklingError("it is not as it was written")
+                    raise ValueError("it is not as it was written")
                 rank_segments.append(load_log_segment(path.read_bytes()))
-            except (OSError, UnpicklingError):
+            except (OSError, ValueError):
                 return segments[::-1], (
                     f"the log {str(path)!r} is damaged or gone: the first {step} steps are missing from times, bytes "
                     "and the number of steps"
@@ -223,7 +252,7 @@ def temp_checkpoint_path(folder: Path, steps: int) -> Path:
 
 def log_segment_path(logs: Path, steps: int, rank: int) -> Path:
     """Return the path of a rank's log segment that ends at the checkpoint after `steps` steps."""
-    return logs / f"{steps:08d}-{rank:03d}.pickle"
+    return logs / f"{steps:08d}-{rank:03d}.json"
 
 
 def remove_checkpoint(checkpoint: Path) -> None:
@@ -240,6 +269,7 @@ def remove_checkpoints_after(folder: Path, steps: int) -> None:
     for path in list_checkpoints(folder):
         if int(path.name.removeprefix("step-")) > steps:
             remove_checkpoint(path)
-    for path in (folder / LOG_DIR).glob("*.pickle"):
-        if int(path.name.split("-")[0]) > steps:
+    for path in (folder / LOG_DIR).glob("*.json"):
+        step = path.name.partition("-")[0]
+        if step.isdecimal() and int(step) > steps:
             path.unlink()

@@ -1,8 +1,8 @@
-"""Saves and restores the state of every rank with `torch.distributed.checkpoint`.
+"""Saves and restores the state of every rank.
 
-Each rank writes independently (`no_dist`), because collective planning would send messages that a run without
-checkpoints does not send. All workers save after the same step. That barrier is the only cost in virtual time, and it
-affects the run if the strategy lets workers drift apart.
+Model and optimizer go into one PyTorch distributed checkpoint, and the rest into files of each rank. All workers save
+after the same step. That barrier is the only cost in virtual time, and it affects the run if the strategy lets workers
+drift apart.
 
 A checkpoint is written under a temporary name and renamed by rank 0 once all ranks are done, so a killed run leaves the
 last complete one. The last two are kept, with a checksum per file, so a run can fall back if one is corrupt. A resumed
@@ -11,10 +11,8 @@ run's clock continues from the time of the checkpoint. See `geartrain.training.c
 
 from __future__ import annotations
 
-import pickle
 import random
 import shutil
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -28,11 +26,14 @@ from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.write import lock_folder, make_folder, report_write_errors, write_files_atomically
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.trace.files import checksummed_json
-from geartrain.perf.trace.log_segments import LogSegmenter
+from geartrain.perf.trace.log_segments import LogSegmenter, dump_log_segment
+from geartrain.training.checkpoint.barrier import SaveBarrier
 from geartrain.training.checkpoint.files import (
     FORMAT_VERSION,
     LOG_DIR,
     METADATA_FILE,
+    STAGING_DIR,
+    check_no_links,
     checkpoint_path,
     file_checksum,
     folder_checksums,
@@ -48,12 +49,11 @@ from geartrain.training.checkpoint.files import latest_checkpoint as latest_chec
 from geartrain.training.checkpoint.files import list_checkpoints as list_checkpoints
 from geartrain.training.checkpoint.files import merge_earlier_logs as merge_earlier_logs
 from geartrain.training.checkpoint.files import read_checkpoint_metadata as read_checkpoint_metadata
+from geartrain.training.checkpoint.resharding import LazyStates
+from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import CHECKPOINT, WORKER_LOST
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import Service
-
-_NO_CHECKSUMS: Mapping[str, str] = {}
+from geartrain.training.core.worker import Service, Worker
 
 NUM_CHECKPOINTS_KEPT = 2
 """Number of complete checkpoints to keep, in case the newest is corrupt."""
@@ -104,12 +104,9 @@ class CheckpointManager:
         self._resumed_from = read_checkpoint_metadata(config.resume) if config.resume else None
         if self._resumed_from:
             self._resumed_from.check_resumable(run, strategy, ctx.num_workers, ctx.world_size - ctx.num_workers)
-            self._resumed_from.verify_checksums(ctx.rank if self.has_same_num_workers else None)
-        self._control_log = ctx.control_plane.open_control_log(CHECKPOINT)
-        self._ranks_by_status: dict[tuple[str, int], set[int]] = defaultdict(set)
-        self._live_ranks = set(range(ctx.world_size))
-        self._state_checksums: dict[int, dict[str, str]] = defaultdict(dict)
-        self._log_checksums = dict(self._resumed_from.log) if self._resumed_from and self.has_same_num_workers else {}
+            self._resumed_from.verify_checksums(ctx.rank if ctx.rank and self.has_same_layout else None)
+        self._barrier = SaveBarrier(ctx)
+        self._log_checksums = dict(self._resumed_from.log) if self._resumed_from and self.has_same_layout else {}
         self._resume_count = self._resumed_from.process + 1 if self._resumed_from else 0
         self.checkpoint_time = self._resumed_from.moment if self._resumed_from else 0.0
         self._start_time = self.checkpoint_time if config.resume_time is None else config.resume_time
@@ -117,6 +114,7 @@ class CheckpointManager:
         self._saving_enabled = config.every > 0 or ctx.control_plane.elastic
         self._folder_lock = ExitStack()
         if ctx.rank == 0 and self._saving_enabled:
+            check_no_links(config.folder)
             make_folder(config.folder)
             self._folder_lock.enter_context(lock_folder(config.folder))
             with report_write_errors(config.folder):
@@ -132,36 +130,51 @@ class CheckpointManager:
         return self._resumed_from.step if self._resumed_from else 0
 
     @property
-    def has_same_num_workers(self) -> bool:
-        """Whether the run has as many workers as the checkpoint it resumes from."""
-        return self._resumed_from is None or self._resumed_from.num_workers == self._ctx.num_workers
+    def has_same_layout(self) -> bool:
+        """Whether the run has the strategy and number of workers of the checkpoint it resumes from."""
+        saved = self._resumed_from
+        return saved is None or (
+            saved.num_workers == self._ctx.num_workers and saved.run.get("strategy") == self._run_identity["strategy"]
+        )
 
     def is_due(self, steps: int) -> bool:
         """Return whether a checkpoint should be saved after `steps` steps."""
         return self._config.every > 0 and steps % self._config.every == 0
 
-    def load(self) -> dict[str, Any] | None:
-        """Return the state that this worker passed to `save`, or None for a new run.
+    def restore(self, worker: Worker, load_state: Callable[[dict[str, Any]], None]) -> None:
+        """Pass the state that was given to `save` to `load_state`, and restore the RNG state and the clock.
 
-        If the number of workers has changed, the "worker" entry is resharded and the other entries come from worker 0.
+        A new run only starts its clock. If the layout has changed, the "worker" entry is resharded and the other
+        entries come from worker 0.
+
+        Raises:
+            ConfigurationError: If the state is invalid or does not fit the worker.
         """
-        if self._resumed_from is None:
-            return None
-        rank = self._ctx.rank
-        with uncharged():
-            if self.has_same_num_workers:
-                return dict(_read_rank_state(self._resumed_from, rank))
-            states = _LazyRankStates(self._resumed_from)
-            state = dict(states[0], random=states[rank]["random"] if rank < len(states) else None)
-            workers = _LazyWorkerStates(states)
-            state["worker"] = self._strategy.reshard_state(workers, rank, self._ctx.num_workers)
-            return state
+        if self._resumed_from is not None:
+            with uncharged(), report_invalid_state(self._resumed_from.path):
+                state = self._read_worker_state(self._resumed_from, worker.model_state_dict())
+                load_state(state)
+                if state["random"] is not None:
+                    _set_rng_state(self._ctx, state["random"])
+        self._resume_clock()
 
-    def restore_rng_and_clock(self, random_state: Mapping[str, Any] | None) -> None:
-        """Restore the RNG state and the clock. Call on all ranks after everything else is loaded."""
-        if random_state is not None:
-            with uncharged():
-                _set_rng_state(self._ctx, random_state)
+    def _read_worker_state(self, saved: CheckpointMetadata, template: Mapping[str, Any]) -> dict[str, Any]:
+        from geartrain.training.checkpoint.shared_state import load_shared_tensors, select_parameters  # slow to import
+
+        rank = self._ctx.rank
+        if self.has_same_layout:
+            return read_rank_state(saved, rank, template)
+        state = {**read_state(saved.state_folder(0)), "random": None}
+        if self._strategy.portable_state:
+            # The saved RNG states are not used, because different ranks have to agree on theirs in the new layout.
+            selected = select_parameters(saved.path, state["worker"], template)
+            return {**state, "worker": load_shared_tensors(saved.path, selected, template)}
+        if rank < saved.num_workers:
+            state["random"] = read_state(saved.state_folder(rank))["random"]
+        workers = LazyStates(saved.num_workers, lambda position: read_rank_state(saved, position, template)["worker"])
+        return {**state, "worker": self._strategy.reshard_state(workers, rank, self._ctx.num_workers)}
+
+    def _resume_clock(self) -> None:
         if self._start_time > 0:
             self._ctx.control_plane.resume_clock_at(self._start_time)
 
@@ -170,25 +183,34 @@ class CheckpointManager:
 
         `state` is called only once every worker has finished that step.
         """
-        with uncharged():
-            self._post_status("ready", steps)
-            self._wait_for_status("ready", steps)
-            self._write(steps, state())
-            self._wait_for_status("saved", steps)
-            if self._ctx.rank == min(self._live_ranks):
-                self._finalize_checkpoint(steps)
-            self._state_checksums.pop(steps, None)
+        from geartrain.training.checkpoint.shared_state import SharedStateWriter  # slow to import
+
+        checkpoint = temp_checkpoint_path(self._config.folder, steps)
+        with uncharged(), _remove_on_failure(checkpoint, self._ctx.rank):
+            self._barrier.arrive("ready", steps)
+            rank_state = state()
+            writer = SharedStateWriter(checkpoint, self._ctx.rank, rank_state["worker"])
+            writer.announce()
+            workers = list(self._barrier.arrive("announced", steps))
+            rank_state["worker"] = writer.write(workers)
+            checksums = self._write_rank_files(steps, rank_state, writer.data_files())
+            if self._ctx.rank != min(self._barrier.live_ranks):
+                return
+            if checksums.keys() >= set(workers):
+                writer.merge(workers)
+                self._finalize_checkpoint(steps, checksums)
+            else:  # a worker was lost before it wrote its shards, so the previous checkpoint remains the latest
+                shutil.rmtree(checkpoint, ignore_errors=True)
 
     def manage_service(self, service: Service) -> None:
         """Restore a service's state, and start a background task that saves it whenever the workers save."""
         if self._resumed_from is not None:
             rank = self._resumed_from.num_workers + self._ctx.rank - self._ctx.num_workers
-            with uncharged():
-                state = _read_rank_state(self._resumed_from, rank)
+            with uncharged(), report_invalid_state(self._resumed_from.path):
+                state = read_state(self._resumed_from.state_folder(rank))
                 service.load_state_dict(state["service"])
-            self.restore_rng_and_clock(state["random"])
-        else:
-            self.restore_rng_and_clock(None)
+                _set_rng_state(self._ctx, state["random"])
+        self._resume_clock()
         if self._saving_enabled:
             self._ctx.spawn(lambda: self._service_save_loop(service), "checkpoints", daemon=True)
 
@@ -196,77 +218,47 @@ class CheckpointManager:
         steps = self.first_step
         with uncharged():
             while True:
-                steps = self._wait_for_next_save(steps)
-                self._write(steps, {"service": service.state_dict()})
-                self._wait_for_status("saved", steps)
+                steps = self._barrier.wait_for_workers("ready", after=steps)
+                with _remove_on_failure(temp_checkpoint_path(self._config.folder, steps), self._ctx.rank):
+                    self._write_rank_files(steps, {"service": service.state_dict()})
 
-    def _post_status(
-        self, status: str, steps: int, state: Mapping[str, str] = _NO_CHECKSUMS, log: Mapping[str, str] = _NO_CHECKSUMS
-    ) -> None:
-        """Post this rank's status ("ready" or "saved") and its file checksums to the control log."""
-        self._control_log.post([status, steps, self._ctx.rank, dict(state), dict(log)])
-
-    def _wait_for_status(self, status: str, steps: int) -> None:
-        """Block until all live workers (for "saved": all live ranks) have posted `status`."""
-        while not self._all_ranks_posted(status, steps):
-            self._read_control_log()
-
-    def _wait_for_next_save(self, after: int) -> int:
-        """Block until all workers are ready to save at a step later than `after`, and return that step."""
-        while True:
-            ready = [steps for status, steps in self._ranks_by_status if status == "ready" and steps > after]
-            if ready and self._all_ranks_posted("ready", min(ready)):
-                return min(ready)
-            self._read_control_log()
-
-    def _all_ranks_posted(self, status: str, steps: int) -> bool:
-        needed = {rank for rank in self._live_ranks if status == "saved" or rank < self._ctx.num_workers}
-        return needed <= self._ranks_by_status[status, steps]
-
-    def _read_control_log(self) -> None:
-        for entry in self._control_log.wait():
-            if entry[0] == WORKER_LOST:
-                self._live_ranks.discard(entry[1])
-                continue
-            status, steps, rank, state, log = entry
-            self._ranks_by_status[status, steps].add(rank)
-            self._state_checksums[steps].update(state)
-            self._log_checksums.update(log)
-
-    def _write(self, steps: int, state: dict[str, Any]) -> None:
-        from geartrain.training.checkpoint.serialization import write_state  # slow to import
-
+    def _write_rank_files(
+        self, steps: int, state: Mapping[str, Any], data_files: Sequence[Path] = ()
+    ) -> dict[int, dict[str, str]]:
+        """Write this rank's state and log, wait for all ranks, and return the checksums of each rank's files."""
         ctx, folder = self._ctx, self._config.folder
         checkpoint = temp_checkpoint_path(folder, steps)
-        state_folder, segment_path = (
-            rank_folder(checkpoint, ctx.rank),
-            log_segment_path(folder / LOG_DIR, steps, ctx.rank),
-        )
-        with _remove_on_failure(state_folder):
-            write_state(state_folder, {**state, "random": _get_rng_state(ctx)})
-            with report_write_errors(segment_path):
-                segment_path.parent.mkdir(parents=True, exist_ok=True)
-            segment = self._log_segmenter.next_segment(ctx.control_plane.written(), ctx.control_plane.link_bytes())
-            write_files_atomically({segment_path: pickle.dumps(segment)})
-        self._post_status(
-            "saved", steps, folder_checksums(state_folder, checkpoint), {segment_path.name: file_checksum(segment_path)}
-        )
+        write_state(rank_folder(checkpoint, ctx.rank), {**state, "random": _get_rng_state(ctx)})
+        segment_path = log_segment_path(folder / LOG_DIR, steps, ctx.rank)
+        with report_write_errors(segment_path):
+            segment_path.parent.mkdir(parents=True, exist_ok=True)
+        segment = self._log_segmenter.next_segment(ctx.control_plane.written(), ctx.control_plane.link_bytes())
+        write_files_atomically({segment_path: dump_log_segment(segment)})
+        checksums = folder_checksums(rank_folder(checkpoint, ctx.rank), checkpoint)
+        checksums.update({file.name: file_checksum(file) for file in data_files})
+        log_checksum = {segment_path.name: file_checksum(segment_path)}
+        posted = self._barrier.arrive("saved", steps, [checksums, log_checksum], services=True)
+        for _, log in posted.values():
+            self._log_checksums.update(log)
+        return {rank: files for rank, (files, _) in posted.items()}
 
-    def _finalize_checkpoint(self, steps: int) -> None:
+    def _finalize_checkpoint(self, steps: int, checksums: Mapping[int, Mapping[str, str]]) -> None:
         """Write the metadata and rename the checkpoint. Runs on the lowest live rank after all have saved."""
+        folder, checkpoint = self._config.folder, temp_checkpoint_path(self._config.folder, steps)
+        known = {name: checksum for files in checksums.values() for name, checksum in files.items()}
         info = {
             "format": FORMAT_VERSION,
             "step": steps,
             "run": self._run_identity,
-            "num_workers": sum(rank < self._ctx.num_workers for rank in self._live_ranks),
+            "portable": self._strategy.portable_state,
+            "num_workers": sum(rank < self._ctx.num_workers for rank in self._barrier.live_ranks),
             "num_services": self._ctx.world_size - self._ctx.num_workers,
-            "ranks": sorted(self._live_ranks),
+            "ranks": sorted(self._barrier.live_ranks),
             "moment": self._ctx.clock.now(),
             "process": self._resume_count,
-            "state": self._state_checksums[steps],
+            "state": folder_checksums(checkpoint, checkpoint, known),
             "log": self._log_checksums,
         }
-        folder, checkpoint = self._config.folder, temp_checkpoint_path(self._config.folder, steps)
         write_files_atomically({checkpoint / METADATA_FILE: checksummed_json(info)})
         with report_write_errors(checkpoint_path(folder, steps)):
             checkpoint.rename(checkpoint_path(folder, steps))
@@ -274,51 +266,26 @@ class CheckpointManager:
                 remove_checkpoint(old)
 
 
-def _read_rank_state(metadata: CheckpointMetadata, rank: int) -> dict[str, Any]:
-    """Read the state that one rank saved."""
+def read_rank_state(metadata: CheckpointMetadata, position: int, template: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the state that `metadata.ranks[position]` saved. See `load_shared_tensors` for `template`."""
     # Imported lazily: it takes as long to import as PyTorch itself, and most runs save nothing.
-    from geartrain.training.checkpoint.serialization import read_state
+    from geartrain.training.checkpoint.shared_state import load_shared_tensors
 
-    state: dict[str, Any] = read_state(metadata.state_folder(rank))
+    state = read_state(metadata.state_folder(position))
+    if "worker" in state:
+        state["worker"] = load_shared_tensors(metadata.path, state["worker"], template)
     return state
 
 
 @contextmanager
-def _remove_on_failure(folder: Path) -> Iterator[None]:
-    """Delete `folder` if writing fails, to free space on a full disk."""
+def _remove_on_failure(checkpoint: Path, rank: int) -> Iterator[None]:
+    """Delete this rank's part of `checkpoint` if writing fails, to free space on a full disk."""
     try:
         yield
     except OutputError:
-        shutil.rmtree(folder, ignore_errors=True)
+        for parent in (checkpoint, checkpoint / STAGING_DIR):
+            shutil.rmtree(rank_folder(parent, rank), ignore_errors=True)
         raise
-
-
-class _LazyRankStates(Sequence[dict[str, Any]]):
-    """The saved states of all workers, each read from disk on access."""
-
-    def __init__(self, metadata: CheckpointMetadata) -> None:
-        self._metadata = metadata
-
-    def __len__(self) -> int:
-        return self._metadata.num_workers
-
-    def __getitem__(self, rank: Any) -> Any:
-        if not 0 <= rank < len(self):
-            raise IndexError(rank)
-        return _read_rank_state(self._metadata, rank)
-
-
-class _LazyWorkerStates(Sequence[dict[str, Any]]):
-    """The saved `Worker.state_dict()` of all workers, each read from disk on access."""
-
-    def __init__(self, states: _LazyRankStates) -> None:
-        self._states = states
-
-    def __len__(self) -> int:
-        return len(self._states)
-
-    def __getitem__(self, rank: Any) -> Any:
-        return self._states[rank]["worker"]
 
 
 def _get_rng_state(ctx: Context) -> dict[str, Any]:

@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
+
+
+class LazyStates(Sequence[dict[str, Any]]):
+    """The saved states of `count` workers, each read from disk by `read(rank)` on access."""
+
+    def __init__(self, count: int, read: Callable[[int], dict[str, Any]]) -> None:
+        self._ranks, self._read = range(count), read
+
+    def __len__(self) -> int:
+        return len(self._ranks)
+
+    def __getitem__(self, rank: Any) -> Any:
+        return self._read(self._ranks[rank])
 
 
 def reshard_exchange_state(states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:

@@ -26,6 +26,7 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights
+from geartrain.training.core.named_state import load_optimizer_state_by_name, optimizer_state_by_name
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
@@ -155,12 +156,13 @@ class TaskWorker(Worker):
     def state_dict(self) -> dict[str, Any]:
         # Get the hooks' state first, because that waits for in-flight communication.
         hooks_state = self.step_hooks.state_dict()
-        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "attachment": hooks_state}
+        optimizer = optimizer_state_by_name(self._optimizer, dict(self.model.named_parameters()))
+        return {"model": self.model.state_dict(), "optimizer": optimizer, "attachment": hooks_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
-        self._optimizer.load_state_dict(state["optimizer"])
-        if state["attachment"]:  # may be empty if a single worker saved it
+        load_optimizer_state_by_name(self._optimizer, dict(self.model.named_parameters()), state["optimizer"])
+        if state.get("attachment"):  # absent or empty if another layout or a single worker saved it
             self.step_hooks.load_state_dict(state["attachment"])
 
     def finish(self) -> None:

@@ -177,7 +177,7 @@ def test_batch_norm_statistics_and_optimizer_state_stay_local(text):
         worker.finish()
         state = worker.state_dict()
         worker.close()
-        return state["model"], state["optimizer"]["state"][0]["exp_avg"]
+        return state["model"], next(iter(state["optimizer"]["state"].values()))["exp_avg"]
 
     (first, moment), (second, other) = SimulatedEngine().run(main, CLUSTER, workers=2).results
     assert torch.equal(first["0.weight"], second["0.weight"])

@@ -1,22 +1,20 @@
 """Tests of checkpoint round trips, atomicity and corruption handling."""
 
-import os
-import pickle
+import math
+from collections import deque
 from random import Random
 
+import numpy as np
 import pytest
 import torch
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
-from torch.distributed.checkpoint.state_dict_saver import save
 
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
 from geartrain.common.write import lock_folder
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
-from geartrain.perf.trace.log_segments import load_log_segment
 from geartrain.strategies import parse
-from geartrain.training.checkpoint import serialization
 from geartrain.training.checkpoint.files import file_checksum
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
@@ -53,12 +51,25 @@ def test_state_round_trip_preserves_types(tmp_path):
     assert found["view"].tolist() == [3, 4]
 
 
-def test_pytorch_reader_finds_tensors_by_name(tmp_path):
-    from torch.distributed.checkpoint import FileSystemReader
+def test_state_round_trip_preserves_values_that_json_lacks(tmp_path):
+    state = {"$tensor": {(1, 2): {3}}, "inf": -math.inf, "large": 2**100, "raw": b"\0", "queue": deque([1], 2)}
+    write_state(tmp_path, {**state, "array": np.arange(3, dtype=np.uint32), "sparse": torch.eye(2).to_sparse(1)})
+    loaded = read_state(tmp_path)
+    assert loaded.pop("array").dtype == np.uint32 and loaded.pop("sparse").sparse_dim() == 1
+    assert loaded == state and loaded["queue"].maxlen == 2
 
-    train(tmp_path)
-    names = FileSystemReader(latest_checkpoint(tmp_path) / "rank-000").read_metadata().state_dict_metadata
-    assert {"worker.model.0.weight", "worker.optimizer.state.0.exp_avg"} <= set(names)
+
+@pytest.mark.parametrize("link", ["", "log", "step-00000004", "step-00000004/rank-001"])
+def test_links_out_of_the_folder_are_not_followed(link, tmp_path):
+    folder, outside = tmp_path / "run", tmp_path / "outside"
+    train(folder)
+    (folder / link).rename(outside)
+    (folder / link).symlink_to(outside)
+    before = sorted(outside.rglob("*"))
+    for use in (latest_checkpoint, train):
+        with pytest.raises(ConfigurationError, match="is a symbolic link"):
+            use(folder)
+    assert sorted(outside.rglob("*")) == before
 
 
 def test_incomplete_checkpoints_are_ignored(tmp_path):
@@ -97,7 +108,7 @@ def test_unreadable_checkpoint_raises(tmp_path):
         read_checkpoint_metadata(tmp_path)
     train(tmp_path)
     last = latest_checkpoint(tmp_path)
-    (last / "rank-001" / "__0_0.distcp").write_bytes(b"")
+    (last / "rank-001" / "state.json").write_bytes(b"")
     with pytest.raises(ConfigurationError, match=r"is damaged: rank-001/.* is not as it was written"):
         train(tmp_path, resume=last)
     with pytest.raises(ConfigurationError, match="every -1 steps"):
@@ -111,34 +122,6 @@ def test_saving_takes_no_virtual_time(tmp_path):
     assert train(tmp_path).logs == plain.logs
 
 
-class MaliciousPickle:
-    """An object that creates a folder when it is unpickled."""
-
-    def __init__(self, path):
-        self.path = path
-
-    def __reduce__(self):
-        return os.mkdir, (str(self.path),)
-
-
-@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-def test_untrusted_checkpoint_cannot_run_code(tmp_path):
-    made = tmp_path / "made"
-    write_state(tmp_path / "table", {"a": torch.ones(1)})
-    (tmp_path / "table" / ".metadata").write_bytes(pickle.dumps(MaliciousPickle(made)))
-    rest = pickle.dumps({"a": MaliciousPickle(made)})
-    flat = {"everything else": torch.frombuffer(bytearray(rest), dtype=torch.uint8)}
-    save(flat, storage_writer=FileSystemWriter(tmp_path / "rest"), no_dist=True)
-    for name in ("table", "rest"):
-        with pytest.raises(ConfigurationError, match=r"names posix.mkdir, which is not plain data"):
-            read_state(tmp_path / name)
-    with pytest.raises(pickle.UnpicklingError, match=r"names posix\.mkdir"):
-        load_log_segment(pickle.dumps(MaliciousPickle(made)))
-    with pytest.raises(pickle.UnpicklingError, match="no part of a log"):
-        load_log_segment(pickle.dumps([1]))
-    assert not made.exists()
-
-
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
@@ -146,7 +129,9 @@ def test_untrusted_checkpoint_cannot_run_code(tmp_path):
         ({"state": ["rank-000"]}, r"state: input should be a valid"),
         ({"ranks": [0]}, "contradicts itself on the number of ranks"),
         ({"format": 1}, "of another version"),
-        ({"state": {"/dev/zero": "0"}}, "/dev/zero is not as it was written"),  # and is not read for ever
+        ({"state": {"/dev/zero": "0"}}, "should match pattern"),
+        ({"state": {"../secret": "0" * 64}}, "should match pattern"),
+        ({"step": -1}, "step: .*greater than or equal to 0"),
     ],
 )
 def test_invalid_metadata_raises(changes, words, tmp_path):
@@ -159,8 +144,8 @@ def test_invalid_metadata_raises(changes, words, tmp_path):
 
 def test_log_segment_of_wrong_type_is_skipped(tmp_path):
     whole = train(tmp_path)
-    part = tmp_path / "log" / "00000004-001.pickle"
-    part.write_bytes(pickle.dumps([1]))
+    part = tmp_path / "log" / "00000004-001.json"
+    part.write_bytes(b"[1]")
     told = read_checksummed_json(latest_checkpoint(tmp_path) / "checkpoint.json", "checkpoint")
     told["log"][part.name] = file_checksum(part)
     (latest_checkpoint(tmp_path) / "checkpoint.json").write_bytes(checksummed_json(told))
@@ -171,7 +156,7 @@ def test_log_segment_of_wrong_type_is_skipped(tmp_path):
 
 
 def test_saving_unloadable_state_raises(tmp_path):
-    with pytest.raises(ConfigurationError, match=r"cannot be saved: it names .*Curve.*\n  let state_dict\(\) give"):
+    with pytest.raises(ConfigurationError, match=r"cannot be saved: it holds .*Curve.*\n  let state_dict"):
         write_state(tmp_path / "state", {"kept": CurveFitTask})
 
 
@@ -183,7 +168,7 @@ def flip_random_bits(path, count=64):
     path.write_bytes(content)
 
 
-@pytest.mark.parametrize("name", ["rank-000/__0_0.distcp", "rank-001/.metadata", "checkpoint.json"])
+@pytest.mark.parametrize("name", ["__0_0.distcp", ".metadata", "rank-001/state.safetensors", "checkpoint.json"])
 @pytest.mark.parametrize("count", [1, 64])
 def test_corrupt_checkpoint_warns_and_falls_back(name, count, tmp_path):
     whole = train(tmp_path, steps=7)
@@ -199,7 +184,7 @@ def test_corrupt_checkpoint_warns_and_falls_back(name, count, tmp_path):
 def test_latest_is_none_if_all_are_corrupt(tmp_path):
     train(tmp_path)
     for path in list_checkpoints(tmp_path):
-        (path / "rank-000" / ".metadata").unlink()
+        (path / ".metadata").unlink()
     with pytest.warns(UserWarning, match="there is none before it"):
         assert latest_checkpoint(tmp_path) is None
 
@@ -211,11 +196,11 @@ def test_corrupt_log_is_reported_and_rest_is_kept(tmp_path):
     rest = train(tmp_path, steps=7, resume=path)
     joined, missing = merge_earlier_logs(rest, saved)
     assert len(joined.logs[0].steps) == len(whole.logs[0].steps) == 7 and missing == ()
-    flip_random_bits(tmp_path / "log" / "00000002-001.pickle")
+    flip_random_bits(tmp_path / "log" / "00000002-001.json")
     joined, missing = merge_earlier_logs(rest, saved)
     assert [mark.step for mark in joined.logs[0].steps] == [2, 3, 4, 5, 6]
-    assert "00000002-001.pickle" in missing[0] and "the first 2 steps are missing" in missing[0]
-    (tmp_path / "log" / "00000006-000.pickle").unlink()
+    assert "00000002-001.json" in missing[0] and "the first 2 steps are missing" in missing[0]
+    (tmp_path / "log" / "00000006-000.json").unlink()
     assert "the first 6 steps are missing" in merge_earlier_logs(rest, saved)[1][0]
 
 
@@ -228,17 +213,17 @@ def test_two_runs_do_not_save_to_one_folder(tmp_path):
 
 def test_full_disk_keeps_previous_checkpoint(tmp_path, monkeypatch):
     train(tmp_path, steps=3)
-    writer, calls = serialization.FileSystemWriter.write_data, []
+    writer, calls = FileSystemWriter.write_data, []
 
     def full(*args):
         calls.append(1)
-        if len(calls) > 2:  # the second checkpoint of two ranks
+        if len(calls) > 2:  # the second checkpoint
             raise OSError(28, "No space left on device")
         return writer(*args)
 
-    monkeypatch.setattr(serialization.FileSystemWriter, "write_data", full)
+    monkeypatch.setattr(FileSystemWriter, "write_data", full)
     with pytest.raises(OutputError, match=r"\.step-00000004.*No space left on device") as caught:
         train(tmp_path, steps=7)
     assert len(caught.value.record.logs[0].steps) == 4  # what had been computed is there
     assert latest_checkpoint(tmp_path).name == "step-00000002"
-    assert [path for path in (tmp_path / ".step-00000004").rglob("*") if path.is_file()] == []
+    assert list((tmp_path / ".step-00000004").rglob("rank-000")) == []

@@ -9,7 +9,7 @@ Source: Zhao et al., PyTorch FSDP (2023, arXiv 2304.11277); Rajbhandari et al., 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import run_backward
-from geartrain.distributed.parallel.apply.dtensor_state import build_full_model, local_tensor, map_optimizer_state
+from geartrain.distributed.parallel.apply.dtensor_state import build_full_model, local_tensor
 from geartrain.distributed.parallel.apply.fsdp_comm import FSDPCollectives, has_device_memory
 from geartrain.distributed.parallel.apply.tensor import apply_tp
 from geartrain.distributed.parallel.layout import FSDPLayout
@@ -35,6 +35,7 @@ from geartrain.training.core.backward import step_optimizer, step_optimizer_on_h
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_weights
+from geartrain.training.core.named_state import load_optimizer_state_by_name, optimizer_state_by_name
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
@@ -115,26 +116,30 @@ class FSDPWorker(Worker):
     def gather_full_model(self) -> None:
         self.model = build_full_model(self._ctx, self._task, self._model)
 
+    def model_state_dict(self) -> dict[str, Any]:
+        return self._model.state_dict()
+
+    def _named_shards(self) -> dict[str, Tensor]:
+        names = [name for name, parameter in self._model.named_parameters() if parameter.requires_grad]
+        return dict(zip(names, self._local_params, strict=True))
+
     def state_dict(self) -> dict[str, Any]:
-        model = {name: _pack_shard(local_tensor(tensor), tensor) for name, tensor in self._model.state_dict().items()}
-        optimizer = self._optimizer.state_dict()
-        return {
-            "model": model,
-            "optimizer": {**optimizer, "state": map_optimizer_state(optimizer["state"], self._parameters, _pack_shard)},
+        model, optimizer = self.model_state_dict(), optimizer_state_by_name(self._optimizer, self._named_shards())
+        optimizer["state"] = {
+            name: {key: _place_like(value, model[name]) for key, value in values.items()}
+            for name, values in optimizer["state"].items()
         }
+        return {"model": model, "optimizer": optimizer}
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        model_state = self._model.state_dict()
-        for name, saved in state["model"].items():
-            local_tensor(model_state[name]).copy_(saved[SHARD_KEY] if isinstance(saved, Mapping) else saved)
-        optimizer = dict(state["optimizer"])
-        saved_state = optimizer["state"]
-        optimizer["state"] = {
-            index: {key: item[SHARD_KEY] if isinstance(item, Mapping) else item for key, item in param_state.items()}
-            for index, param_state in saved_state.items()
+        for name, tensor in self.model_state_dict().items():
+            local_tensor(tensor).copy_(local_tensor(state["model"][name]))
+        by_name = {
+            name: {key: value.to_local() if isinstance(value, DTensor) else value for key, value in values.items()}
+            for name, values in state["optimizer"]["state"].items()
         }
-        self._optimizer.load_state_dict(optimizer)
+        load_optimizer_state_by_name(self._optimizer, self._named_shards(), {**state["optimizer"], "state": by_name})
 
     def close(self) -> None:
         self._collectives.close()
@@ -210,29 +215,8 @@ def _install_collectives(module: nn.Module, collectives: FSDPCollectives) -> Non
     module.set_force_sum_reduction_for_comms(True)
 
 
-# Checkpoint format
-
-SHARD_KEY, FULL_ROWS_KEY = "part", "rows of all"
-
-
-def _pack_shard(shard: Tensor, like: Any) -> Any:
-    """Return `shard` with its unsharded dim-0 size, or unchanged if it is not sharded like `like`."""
-    sharded = isinstance(like, DTensor) and shard.shape == like.to_local().shape
-    return {SHARD_KEY: shard, FULL_ROWS_KEY: like.shape[0]} if sharded else shard
-
-
-def reshard_fsdp_state(states: Sequence[Any], group_rank: int, world_size: int) -> Any:
-    """Return one rank's state after resharding all old ranks' `states` over `world_size` ranks."""
-    first = states[0]
-    if isinstance(first, Mapping) and FULL_ROWS_KEY in first:
-        full = torch.cat([state[SHARD_KEY] for state in states])
-        shards = full.chunk(world_size)
-        return {
-            SHARD_KEY: shards[group_rank].clone() if group_rank < len(shards) else full[:0],
-            FULL_ROWS_KEY: first[FULL_ROWS_KEY],
-        }
-    if isinstance(first, Mapping):
-        return {key: reshard_fsdp_state([state[key] for state in states], group_rank, world_size) for key in first}
-    if isinstance(first, list):
-        return [reshard_fsdp_state(items, group_rank, world_size) for items in zip(*states, strict=True)]
-    return first
+def _place_like(shard: Any, like: DTensor) -> Any:
+    """Return `shard` as a DTensor placed like `like`, or unchanged if it has another shape."""
+    if not isinstance(shard, Tensor) or shard.shape != like.to_local().shape:
+        return shard
+    return DTensor.from_local(shard, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())

@@ -81,6 +81,9 @@ class TPWorker(Worker):
     def gather_full_model(self) -> None:
         self.model = build_full_model(self._ctx, self._task, self._model)
 
+    def model_state_dict(self) -> dict[str, Any]:
+        return dict(self.state_dict()["model"])
+
     def state_dict(self) -> dict[str, Any]:
         """Return the unsharded state on all ranks, so that training can resume with any worker count."""
         return self._optimizer.state_dict()

@@ -1,0 +1,50 @@
+"""Barriers between the phases of saving. They use the control log, so they add no traffic and survive lost workers."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from geartrain.training.core.context import Context
+from geartrain.training.core.control_plane import CHECKPOINT, WORKER_LOST
+
+
+class SaveBarrier:
+    """Tracks which ranks have reached a phase of the checkpoint after a given number of steps.
+
+    Attributes:
+        live_ranks: The ranks that are not known to be lost.
+    """
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+        self._control_log = ctx.control_plane.open_control_log(CHECKPOINT)
+        self._posted: dict[tuple[str, int], dict[int, Any]] = defaultdict(dict)
+        self.live_ranks = set(range(ctx.world_size))
+
+    def arrive(self, phase: str, steps: int, value: Any = None, *, services: bool = False) -> dict[int, Any]:
+        """Post a JSON `value`, wait for all live workers (and services, if set), and return their values by rank."""
+        self._control_log.post([phase, steps, self._ctx.rank, value])
+        while not self._all_arrived(phase, steps, services):
+            self._read()
+        return dict(sorted(self._posted.pop((phase, steps)).items()))
+
+    def wait_for_workers(self, phase: str, after: int) -> int:
+        """Block until all workers have reached `phase` at a step later than `after`, and return that step."""
+        while True:
+            later = [steps for posted_phase, steps in self._posted if posted_phase == phase and steps > after]
+            if later and self._all_arrived(phase, min(later), services=False):
+                return min(later)
+            self._read()
+
+    def _all_arrived(self, phase: str, steps: int, services: bool) -> bool:
+        needed = {rank for rank in self.live_ranks if services or rank < self._ctx.num_workers}
+        return needed <= self._posted[phase, steps].keys()
+
+    def _read(self) -> None:
+        for entry in self._control_log.wait():
+            if entry[0] == WORKER_LOST:
+                self.live_ranks.discard(entry[1])
+            else:
+                phase, steps, rank, value = entry
+                self._posted[phase, steps][rank] = value
