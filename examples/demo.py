@@ -25,7 +25,14 @@ def main() -> int:
     """Run both parts; 1 when a run failed, 130 after Ctrl-C."""
     print("\n1. For real: 4 processes on this machine, trained until they read digits.")
     real = gt.compare(
-        task="digits", strategies=STRATEGIES[-1], workers=4, batch=128, engine="real", steps=100, out=OUT / "real"
+        task="digits",
+        strategies=STRATEGIES[-1],
+        workers=4,
+        batch=128,
+        engine="real",
+        steps=100,
+        out=OUT / "real",
+        overwrite=True,
     )
     print(real)
     if real.interrupted:
@@ -40,6 +47,7 @@ def main() -> int:
         compute="measured",
         steps=3,
         out=OUT / "simulated",
+        overwrite=True,
     )
     print(simulated)
     print(f"\nReport with pictures and timelines: {write_report(OUT)}")

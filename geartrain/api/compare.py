@@ -39,6 +39,7 @@ def compare(
     checkpoint_every: int = 0,
     out: str | Path | None = None,
     resume: bool = False,
+    overwrite: bool = False,
     jobs: int | None = None,
     timeout: str | None = None,
     max_restarts: int = 0,
@@ -63,6 +64,7 @@ def compare(
         out: Folder for each run's configuration, step log and timeline.
         resume: Resume the comparison in `out`. Finished runs are loaded; the others continue from their last
             checkpoint.
+        overwrite: Delete an earlier comparison in `out`. Without this or `resume`, finding one is an error.
         jobs: Number of simulated runs to execute in parallel processes. Default: the number of cores.
         timeout: Abort a real run that makes no progress for this long, e.g. "5 min". Default: 8 s.
         max_restarts: Number of times a real run may restart from its last checkpoint after a rank fails.
@@ -90,6 +92,7 @@ def compare(
             checkpoint_every=checkpoint_every,
             out=None if out is None else Path(out),
             resume=resume,
+            overwrite=overwrite,
             jobs=jobs,
             timeout=timeout,
             max_restarts=max_restarts,

@@ -17,11 +17,17 @@ from geartrain.perf.trace.progress import ProgressReporter
 
 
 def train_single_run(
-    training_run: RunConfig, *, steps: int | None, seed: int, out: str | Path | None, progress: ProgressOption
+    training_run: RunConfig,
+    *,
+    steps: int | None,
+    seed: int,
+    out: str | Path | None,
+    overwrite: bool,
+    progress: ProgressOption,
 ) -> Comparison:
     """Execute one run, without the single-worker baseline that `compare` adds to compute efficiency."""
     with use_argument_names():
-        options = GridOptions(steps=steps, seed=seed, out=None if out is None else Path(out))
+        options = GridOptions(steps=steps, seed=seed, out=None if out is None else Path(out), overwrite=overwrite)
         return run_on_all_processes(replace(build_grid(lambda: [training_run], options), single=None), progress)
 
 

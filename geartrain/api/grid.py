@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from geartrain.analysis.compare.folder import TIMINGS_FILE
 from geartrain.analysis.compare.grid import Grid
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.run_config import RunConfig, trace_task
@@ -31,9 +32,6 @@ DEFAULT_TASK_STEPS, DEFAULT_STEPS_WITH_TARGET = 50, 500
 MIN_WORKLOAD_STEPS, MAX_WORKLOAD_STEPS = 2, 200
 """Bounds on a workload's default steps after warm-up, which cover full cycles of all strategies if possible."""
 
-TIMINGS_FILE = "compute.json"
-"""Name of the file in a grid's folder that stores measured op timings."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class GridOptions:
@@ -53,6 +51,7 @@ class GridOptions:
     checkpoint_every: int = 0
     out: Path | None = None
     resume: bool = False
+    overwrite: bool = False
     jobs: int | None = None
     timeout: str | None = None
     max_restarts: int = 0
@@ -99,6 +98,7 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: GridOptions) -> Grid:
         single=parse("single"),
         out=options.out,
         resume=options.resume,
+        overwrite=options.overwrite,
         resized_from=options.resized_from,
         checkpoint_every=options.checkpoint_every,
         targets=_make_stopping_targets(task, options),

@@ -69,12 +69,18 @@ class Run(RunConfig):
         return to_run_specs([self])[0]
 
     def train(
-        self, *, steps: int | None = None, seed: int = 0, out: str | Path | None = None, progress: ProgressOption = None
+        self,
+        *,
+        steps: int | None = None,
+        seed: int = 0,
+        out: str | Path | None = None,
+        overwrite: bool = False,
+        progress: ProgressOption = None,
     ) -> Comparison:
         """Execute the run on its engine. A workload is simulated on meta tensors.
 
         Args:
-            steps, seed, out, progress: See `geartrain.compare`.
+            steps, seed, out, overwrite, progress: See `geartrain.compare`.
 
         Example:
             >>> Run(task="digits", cluster="ethernet-1g", workers=2).train(steps=20).results[0].steps
@@ -82,7 +88,7 @@ class Run(RunConfig):
         """
         from geartrain.api.execution import train_single_run  # slow to import
 
-        return train_single_run(self, steps=steps, seed=seed, out=out, progress=progress)
+        return train_single_run(self, steps=steps, seed=seed, out=out, overwrite=overwrite, progress=progress)
 
     def predict(self, *, simulate: bool = False) -> Prediction:
         """Predict a step's time, memory, energy and cost, its bottleneck, and which changes would help.

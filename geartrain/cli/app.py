@@ -13,6 +13,7 @@ import typer
 
 from geartrain.cli.commands import calibrate, plan, predict, sweep
 from geartrain.cli.error_reporting import CommandGroup
+from geartrain.cli.output import OverwriteFlag
 from geartrain.common.usercode.trust import trust_data_files
 
 app = typer.Typer(
@@ -193,6 +194,7 @@ def compare(
             show_default=False,
         ),
     ] = None,
+    overwrite: OverwriteFlag = False,
     trust: Trust = False,
     timeout: Timeout = None,
     max_restarts: MaxRestarts = 0,
@@ -221,6 +223,7 @@ def compare(
         compute=compute,
         out=out,
         resume=resume,
+        overwrite=overwrite,
         checkpoint_every=checkpoint_every,
         target_loss=target_loss,
         target_metric=target_metric,
@@ -432,6 +435,7 @@ def validate(
         Path | None,
         typer.Option(metavar="DIR", help="Resume the validation in DIR; finished runs are kept."),
     ] = None,
+    overwrite: OverwriteFlag = False,
     trust: Trust = False,
     as_json: Json = False,
 ) -> None:
@@ -442,7 +446,7 @@ def validate(
     from geartrain.cli.commands.validate import ValidateOptions
     from geartrain.cli.commands.validate import validate as run_validation
 
-    options = ValidateOptions(quick=quick, only=only, files=files, out=out, resume=resume)
+    options = ValidateOptions(quick=quick, only=only, files=files, out=out, resume=resume, overwrite=overwrite)
     with trust_data_files(trust):
         raise typer.Exit(run_validation(options, as_json))
 
@@ -463,11 +467,12 @@ def report(
             metavar="FILE", help="The page to write. (default: report.html in DIR, or here when there are several)"
         ),
     ] = None,
+    overwrite: OverwriteFlag = False,
 ) -> None:
     """Make an HTML page of finished runs: the winner, tables, figures and timelines. Prints its path."""
     from geartrain.cli.commands import report as reporting
 
-    raise typer.Exit(reporting.report(folders, out))
+    raise typer.Exit(reporting.report(folders, out, overwrite))
 
 
 @app.command(

@@ -6,18 +6,19 @@ import io
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Annotated, Any
 
+import typer
 from rich.console import Console
 from rich.text import Text
 
 from geartrain.api.progress import console_progress
 from geartrain.common.errors import OutputError, TaskError
-from geartrain.common.write import lock_folder, make_folder
 from geartrain.perf.trace.progress import ProgressReporter
+
+OverwriteFlag = Annotated[bool, typer.Option("--overwrite", help="Replace earlier results.")]
 
 _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 
@@ -52,17 +53,6 @@ def print_notes(*lines: str) -> None:
     """Print informational lines on stderr."""
     for line in lines:
         stderr_console().print(line, style="dim", markup=False, soft_wrap=True)
-
-
-@contextmanager
-def locked_output_folder(folder: Path | None) -> Iterator[None]:
-    """Create `folder`, check that it is writable, and lock it against other runs. Does nothing for None."""
-    if folder is None:
-        yield
-        return
-    make_folder(folder)
-    with lock_folder(folder):
-        yield
 
 
 def try_write(write: Callable[[], object]) -> bool:

@@ -13,8 +13,8 @@ from contextvars import ContextVar
 
 from geartrain.common.errors import GeartrainError
 
-_FLAG = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
-_ARGUMENT_BY_FLAG = {"ranks": "workers"}
+_FLAG = re.compile(r"(?<![\w-])--([a-z]+(?:-[a-z]+)*)")
+_ARGUMENT_BY_FLAG = {"ranks": "workers", "overwrite": "overwrite=True", "resume": "resume=True"}
 
 _in_cli: ContextVar[bool] = ContextVar("flags_known", default=False)
 

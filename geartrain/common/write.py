@@ -1,4 +1,4 @@
-"""Atomic file writes and exclusive locks on output folders.
+"""Atomic file writes, and output folders that are locked and never overwritten by accident.
 
 Problems found before a run raise `TaskError`. Failures during a run (a full disk, a deleted or read-only folder) raise
 `OutputError`.
@@ -12,10 +12,9 @@ import os
 import platform
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO
 
 from geartrain.common.errors import OutputError, TaskError
 from geartrain.common.units import format_size
@@ -23,6 +22,7 @@ from geartrain.common.units import format_size
 LOCK_FILE = ".in-use"
 """Name of an output folder's lock file. The OS lock on it excludes other runs; its mere existence does not."""
 
+_HOLDER_FILE = ".in-use-by"
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 _LOCK_UNSUPPORTED_ERRNOS = {errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
 
@@ -50,6 +50,12 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
         for leftover in temporary.values():
             with contextlib.suppress(OSError):
                 leftover.unlink(missing_ok=True)
+
+
+def write_into(folder: Path, contents: Mapping[str, bytes]) -> Path:
+    """Atomically write files, given by name, into `folder` and return it."""
+    write_files_atomically({folder / name: content for name, content in contents.items()})
+    return folder
 
 
 @contextmanager
@@ -101,61 +107,115 @@ def check_writable(path: str | Path) -> None:
     make_folder(Path(path).absolute().parent)
 
 
+def check_new_files(paths: Iterable[Path], overwrite: bool) -> None:
+    """Raise `TaskError` if a file cannot be written, or if it exists and `overwrite` is not set."""
+    for path in paths:
+        check_writable(path)
+        if os.path.lexists(path) and not overwrite:
+            raise TaskError(f"{str(path)!r} exists already; give --overwrite to replace it, or another name")
+
+
+@contextmanager
+def output_folder(
+    folder: Path | None, names: Iterable[str], *, overwrite: bool, resume: bool | None = None
+) -> Iterator[None]:
+    """Create and lock an output folder, and check that writing to it loses nothing. Deletes nothing.
+
+    Args:
+        folder: The folder that the user gave, which may itself be a symbolic link. None if nothing is saved.
+        names: The files and subfolders of `folder` that the caller writes. Other entries are ignored.
+        overwrite: Whether the user allows replacing them.
+        resume: Whether the user continues from them. None if the caller cannot resume.
+
+    Raises:
+        TaskError: If the folder is not writable or is in use, if one of `names` exists without `overwrite` or
+            `resume`, or if one of them is or contains a symbolic link.
+    """
+    if resume and overwrite:
+        raise TaskError("--resume keeps the earlier results and --overwrite replaces them: give only one")
+    if folder is None:
+        if overwrite:
+            raise TaskError("--overwrite has no effect without --out")
+        yield
+        return
+    make_folder(folder)
+    with lock_folder(folder):
+        existing = [name for name in dict.fromkeys(names) if os.path.lexists(folder / name)]
+        if existing and not (resume or overwrite):
+            listed = ", ".join(existing[:3]) + (", ..." if existing[3:] else "")
+            resume_hint = "" if resume is None else "--resume to continue, "
+            raise TaskError(
+                f"{str(folder)!r} already contains results ({listed})\n"
+                f"  give {resume_hint}--overwrite to replace them, or another folder"
+            )
+        for name in existing:
+            check_no_symlinks(folder / name)
+        yield
+
+
+def check_no_symlinks(path: Path) -> None:
+    """Raise `TaskError` if `path` is or contains a symbolic link, through which a run could reach other folders."""
+    if path.is_symlink():
+        raise TaskError(
+            f"{str(path)!r} is a symbolic link, and a run never writes or deletes outside its folder\n"
+            "  remove the link, or replace it with a copy of its target"
+        )
+    if path.is_dir():
+        for child in path.iterdir():
+            check_no_symlinks(child)
+
+
+def remove_outputs(folder: Path, names: Iterable[str]) -> None:
+    """Delete the entries of `folder` that are among `names`, without following symbolic links."""
+    selected = set(names)
+    for path in [path for path in folder.iterdir() if path.name in selected]:
+        with report_write_errors(path):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
+
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
     """Hold an exclusive lock on `folder`. Raises `TaskError` if another run holds it.
 
     The OS releases the lock however the process ends. Has no effect on file systems without locks.
     """
-    file = _acquire_lock(folder)
-    try:
-        yield
-    finally:
-        if file is not None:
-            with contextlib.suppress(OSError):
-                (folder / LOCK_FILE).unlink()
-            file.close()
+    from filelock import FileLock, Timeout  # slow to import
 
-
-def _acquire_lock(folder: Path) -> IO[str] | None:
-    """Lock the folder and return the open lock file, or None if locking is not supported."""
-    try:
-        import fcntl
-    except ImportError:  # Windows
-        return None
-    path = folder / LOCK_FILE
-    while True:
-        with report_write_errors(path):
-            file = open(path, "a+", encoding="utf-8")  # noqa: SIM115 - it is open as long as the lock is held
+    lock_file, holder_file = folder / LOCK_FILE, folder / _HOLDER_FILE
+    check_no_symlinks(lock_file)
+    check_no_symlinks(holder_file)
+    lock = FileLock(lock_file, thread_local=False)
+    with report_write_errors(lock_file):
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            file.seek(0)
-            holder = file.read(100).strip()
-            file.close()
+            lock.acquire(blocking=False)
+        except Timeout:
             raise TaskError(
-                f"another run is writing to {str(folder)!r}{f' ({holder})' if holder else ''}\n"
+                f"another run is writing to {str(folder)!r} ({_lock_holder(holder_file)})\n"
                 "  wait until it ends, or give another folder"
             ) from None
         except OSError as error:
-            file.close()
-            if error.errno in _LOCK_UNSUPPORTED_ERRNOS:
-                return None
-            raise
-        if _is_same_file(file, path):
-            with contextlib.suppress(OSError):  # the holder's name is only used in error messages
-                file.truncate(0)
-                file.write(f"process {os.getpid()} on {platform.node()}")
-                file.flush()
-            return file
-        file.close()  # the previous holder just deleted the file, so retry
-
-
-def _is_same_file(file: IO[str], path: Path) -> bool:
+            if error.errno not in _LOCK_UNSUPPORTED_ERRNOS:
+                raise
     try:
-        return os.path.samestat(os.fstat(file.fileno()), path.stat())
-    except FileNotFoundError:
-        return False
+        with contextlib.suppress(OutputError):  # the holder's name is only used in error messages
+            write_files_atomically({holder_file: f"process {os.getpid()} on {platform.node()}".encode()})
+        yield
+    finally:
+        # Deleting a held lock file is safe: filelock rejects a lock that it obtained on an unlinked file.
+        with contextlib.suppress(OSError):
+            holder_file.unlink(missing_ok=True)
+            lock_file.unlink()
+        lock.release()
+
+
+def _lock_holder(holder_file: Path) -> str:
+    try:
+        return holder_file.read_text(encoding="utf-8", errors="replace")[:100]
+    except OSError:
+        return "unknown process"
 
 
 def _umask() -> int:

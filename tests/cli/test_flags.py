@@ -39,6 +39,7 @@ FLAGS = {
         "--json",
         "--max-restarts",
         "--out",
+        "--overwrite",
         "--timeout",
         "--ranks",
         "--resume",
@@ -62,6 +63,7 @@ FLAGS = {
         "--min-efficiency",
         "--json",
         "--out",
+        "--overwrite",
         "--ranks",
         "--statistics",
         "--task",
@@ -80,7 +82,7 @@ FLAGS = {
         "--task",
         "--workload",
     ],
-    "report": ["--out"],
+    "report": ["--out", "--overwrite"],
     "run": ["--json", "--max-restarts", "--module", "--timeout", "--ranks", "--trace", "-m"],
     "simulate": [
         "--cluster",
@@ -102,6 +104,7 @@ FLAGS = {
         "--compute",
         "--json",
         "--out",
+        "--overwrite",
         "--ranks",
         "--batch-split",
         "--simulate",
@@ -111,7 +114,7 @@ FLAGS = {
         "--workload",
     ],
     "tasks": ["--json"],
-    "validate": ["--files", "--json", "--only", "--out", "--quick", "--resume", "--trust"],
+    "validate": ["--files", "--json", "--only", "--out", "--overwrite", "--quick", "--resume", "--trust"],
     "workloads": ["--json"],
 }
 

@@ -85,7 +85,7 @@ def test_killed_run_releases_lock(tmp_path):
         raise AssertionError("two at a time")
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    assert os.listdir(tmp_path) == [LOCK_FILE]  # the file stays, the lock does not
+    assert LOCK_FILE in os.listdir(tmp_path)  # the file stays, the lock does not
     with lock_folder(tmp_path):
         pass
     assert os.listdir(tmp_path) == []

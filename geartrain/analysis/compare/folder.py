@@ -2,49 +2,58 @@
 
 grid.json        the user's options, every run's configuration, and fingerprints of user files; written first
 baselines.json   single-worker compute time for the global batch, per cluster and batch size
+compute.json     measured operator times, if the simulation uses them
 compare.json     the list that `--json` prints, with each run's efficiency and error; written last
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from contextlib import ExitStack
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from geartrain.analysis.compare.cell import CHECKPOINT_DIR
 from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.report.page import REPORT_FILE
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.write import lock_folder, write_files_atomically
-from geartrain.perf.trace.files import RunFolder, checksummed_json, pretty_json, read_checksummed_json, to_jsonable
+from geartrain.common.write import output_folder, remove_outputs, write_files_atomically
+from geartrain.perf.trace.files import RUN_FILE, checksummed_json, pretty_json, read_checksummed_json, to_jsonable
 
 FORMAT = 2
 GRID_FILE, BASELINES_FILE, COMPARE_FILE = "grid.json", "baselines.json", "compare.json"
+TIMINGS_FILE = "compute.json"
+
+
+@contextmanager
+def open_grid_folder(grid: Grid) -> Iterator[GridFolder | None]:
+    """Lock and prepare the grid's output folder, if it has one. See `output_folder` for the errors."""
+    names = [GRID_FILE, BASELINES_FILE, COMPARE_FILE, TIMINGS_FILE, REPORT_FILE, *(cell.folder for cell in grid.cells)]
+    if grid.out is not None and os.path.isdir(grid.out):
+        names += [path.name for path in grid.out.glob("*--*--[0-9]*") if _is_run_folder(path)]
+    with output_folder(grid.out, names, resume=grid.resume, overwrite=grid.overwrite):
+        if grid.out is not None and grid.overwrite:
+            remove_outputs(grid.out, names)
+        yield None if grid.out is None else GridFolder(grid.out, grid)
+
+
+def _is_run_folder(path: Path) -> bool:
+    return (path / RUN_FILE).exists() or (path / CHECKPOINT_DIR).exists()
 
 
 class GridFolder:
-    """The locked output folder of a comparison.
-
-    The constructor checks that it is writable, not in use and, when resuming, holds the same grid.
+    """The output folder of a comparison. When resuming, the constructor checks that it holds the same grid.
 
     Attributes:
         problems: Write errors, which do not stop the comparison.
     """
 
-    def __init__(self, grid: Grid) -> None:
-        assert grid.out is not None, "a grid that writes nothing has no folder"
-        self.path = RunFolder(grid.out).path
+    def __init__(self, path: Path, grid: Grid) -> None:
+        self.path = path
         self.baselines: dict[str, float | None] = {}
         self.problems: list[str] = []
-        self._lock = ExitStack()
-        self._lock.enter_context(lock_folder(self.path))
-        try:
-            self._begin(grid)
-        except BaseException:
-            self.close()
-            raise
-
-    def _begin(self, grid: Grid) -> None:
         cells = {cell.folder: grid.config(cell) for cell in grid.cells}
         content = {"format": FORMAT, "asked": grid.asked, "files": grid.files, "cells": cells}
         if grid.resume:
@@ -59,10 +68,6 @@ class GridFolder:
         write_files_atomically(
             {self.path / BASELINES_FILE: checksummed_json({}), self.path / GRID_FILE: checksummed_json(content)}
         )
-
-    def close(self) -> None:
-        """Release the folder lock."""
-        self._lock.close()
 
     def save_baseline(self, name: str, seconds: float | None) -> None:
         """Save a single-worker compute time."""

@@ -73,6 +73,7 @@ class Grid:
         single: Single-worker strategy used as the efficiency baseline; None omits efficiency.
         out: Output folder, with one subfolder per cell; None writes nothing.
         resume: Whether to load the completed runs in `out` and resume the others from their last checkpoints.
+        overwrite: Whether to delete an earlier comparison in `out`.
         resized_from: Earlier world sizes whose checkpoints may be resumed.
         checkpoint_every: Steps between checkpoints; 0 disables them.
         targets: Early-stopping targets and evaluation schedule.
@@ -98,6 +99,7 @@ class Grid:
     single: Strategy | None = None
     out: Path | None = None
     resume: bool = False
+    overwrite: bool = False
     resized_from: Sequence[int] = ()
     checkpoint_every: int = 0
     targets: StoppingTargets | None = None

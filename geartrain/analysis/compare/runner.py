@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.analysis.compare.cell import CellResult
-from geartrain.analysis.compare.folder import GridFolder
+from geartrain.analysis.compare.folder import GridFolder, open_grid_folder
 from geartrain.analysis.compare.grid import Grid
 from geartrain.analysis.compare.runs import (
     GridResults,
@@ -76,13 +76,8 @@ class Comparison(GridResults, Result):
 def run_grid(grid: Grid, progress: ProgressReporter) -> Comparison:
     """Validate the grid and execute all runs. On Ctrl-C, return the partial results."""
     grid.check()
-    if not grid.out:
-        return _run_all(grid, None, progress)
-    folder = GridFolder(grid)
-    try:
+    with open_grid_folder(grid) as folder:
         return _run_all(grid, folder, progress)
-    finally:
-        folder.close()
 
 
 def _run_all(grid: Grid, folder: GridFolder | None, progress: ProgressReporter) -> Comparison:

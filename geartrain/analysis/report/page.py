@@ -34,7 +34,7 @@ from geartrain.analysis.report.timeline import interval_budget
 from geartrain.analysis.report.validation_views import accuracy_view, validation_view
 from geartrain.analysis.report.views import FigureView
 from geartrain.common.errors import TaskError
-from geartrain.common.write import make_folder, write_files_atomically
+from geartrain.common.write import check_new_files, write_files_atomically
 from geartrain.perf.trace.files import to_jsonable
 
 REPORT_FILE = "report.html"
@@ -55,6 +55,8 @@ def write_report(
     folder: str | Path | Sequence[str | Path],
     target: str | Path | None = None,
     on_warning: Callable[[str], None] = lambda message: None,
+    *,
+    overwrite: bool = False,
 ) -> Path:
     """Write an HTML report and return its path.
 
@@ -63,6 +65,7 @@ def write_report(
         target: Output file or folder. Default: report.html in `folder`, or in the working directory if there are
             several folders.
         on_warning: Called with a message for each corrupt run or file.
+        overwrite: Replace an existing file. The report.html of a single `folder` is always regenerated.
 
     Raises:
         TaskError: If a folder holds no run, or the file cannot be written.
@@ -80,7 +83,7 @@ def write_report(
     for message in corruption_warnings(runs):
         on_warning(message)
     html = report_html(runs, read_validations(folders, runs))
-    make_folder(path.parent)
+    check_new_files([path], overwrite or [path] == [folder / REPORT_FILE for folder in folders])
     write_files_atomically({path: html.encode()})
     return path
 

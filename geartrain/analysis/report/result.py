@@ -15,8 +15,8 @@ from rich.table import Table
 
 from geartrain.analysis.report.rendering import render_template
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.flag_names import flags_to_arguments
-from geartrain.common.write import make_folder, write_files_atomically
+from geartrain.common.flag_names import flags_to_arguments, use_argument_names
+from geartrain.common.write import output_folder, write_files_atomically, write_into
 from geartrain.perf.trace.text import print_full_width
 
 if TYPE_CHECKING:
@@ -80,18 +80,19 @@ class Result(ABC):
             ) from error
         return pandas.DataFrame.from_records(self.records())
 
-    def save(self, folder: str | Path) -> Path:
+    def save(self, folder: str | Path, *, overwrite: bool = False) -> Path:
         """Write this result as JSON and CSV, along with any other files it has, and return the folder.
 
         Args:
             folder: Output folder. Created if it does not exist.
+            overwrite: Replace files of the same names.
 
         Raises:
-            TaskError, OutputError: If the folder cannot be created or written to.
+            TaskError, OutputError: If the folder cannot be written to, or already has these files.
         """
-        path = Path(folder)
-        make_folder(path)
-        write_files_atomically({path / name: content for name, content in self.files().items()})
+        path, files = Path(folder), self.files()
+        with use_argument_names(), output_folder(path, files, overwrite=overwrite):
+            write_into(path, files)
         return path
 
     def report(self, file: str | Path = "report.html") -> Path:

@@ -6,7 +6,7 @@ any machine.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
@@ -27,7 +27,7 @@ class ExportedRun:
     """A run in the form that experiment trackers expect, in SI units.
 
     Attributes:
-        name: Name of the run's folder.
+        name: Name of the run's folder, with parent folders if they are needed to tell the runs apart.
         config: The run's configuration.
         results: Summary metrics. Those that were not measured are omitted.
         steps: One row per step: step number, global loss, seconds since the start, the slowest worker's time and its
@@ -60,15 +60,24 @@ def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
     if not target:
         raise ConfigurationError(f"say where to: {kind}:{_TARGET_PLACEHOLDERS[kind]}")
     paths = [folders] if isinstance(folders, str | Path) else folders
-    runs = [_to_exported_run(run) for run in read_runs([Path(path) for path in paths]) if run.folder is not None]
-    if not runs:
+    saved = {run.folder: run for run in read_runs([Path(path) for path in paths]) if run.folder is not None}
+    if not saved:
         raise ConfigurationError("none of these runs has left files that could be sent")
+    runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _distinct_names(saved), strict=True)]
     TRACKERS[kind](runs, target)
     return [run.name for run in runs]
 
 
-def _to_exported_run(run: SavedRun) -> ExportedRun:
-    assert run.folder is not None, "it has left files"
+def _distinct_names(folders: Iterable[Path]) -> list[str]:
+    """Name each folder by the end of its path, using as few components as make all names different."""
+    paths = [folder.resolve().parts[1:] for folder in folders]
+    depth = 1
+    while len({path[-depth:] for path in paths}) < len(set(paths)):
+        depth += 1
+    return ["/".join(path[-depth:]) for path in paths]
+
+
+def _to_exported_run(run: SavedRun, run_name: str) -> ExportedRun:
     config, summary = run.raw.get("config", {}), run.raw.get("summary", {})
     run_config = {
         "strategy": run.strategy,
@@ -79,7 +88,7 @@ def _to_exported_run(run: SavedRun) -> ExportedRun:
         **{name: config[name] for name in ("batch", "seed") if name in config},
     }
     results = {name: float(value) for name, value in summary.items() if _is_number(value) and name != "ranks"}
-    return ExportedRun(run.folder.name, run_config, results, list(_step_metrics(run)))
+    return ExportedRun(run_name, run_config, results, list(_step_metrics(run)))
 
 
 def _step_metrics(run: SavedRun) -> Iterator[Row]:

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
 from geartrain.common.units import format_bandwidth, format_flops, format_size, format_time, parse_size
-from geartrain.common.write import check_writable, write_files_atomically
+from geartrain.common.write import check_new_files, write_files_atomically
 from geartrain.perf.trace.text import format_table_time, print_full_width
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def calibrate(
         int | None,
         typer.Option(metavar="N", help="With --task: batch size per worker. (default: 32)"),
     ] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Overwrite files that exist.")] = False,
+    overwrite: OverwriteFlag = False,
     quick: Annotated[
         bool, typer.Option("--quick", help="Fewer repeats and sizes: takes seconds, less accurate.")
     ] = False,
@@ -221,12 +221,7 @@ def _validate_options(options: CalibrateOptions) -> Cluster | None:
 def _check_out(out: Path, overwrite: bool) -> None:
     if out.suffix != ".toml":
         raise ConfigurationError(f"--out {out}: a cluster file's name ends in .toml")
-    check_writable(out)
-    existing = [path for path in (out, _table_path(out)) if path.exists()]
-    if existing and not overwrite:
-        raise ConfigurationError(
-            f"{' and '.join(map(str, existing))} exist(s) already; give --overwrite to overwrite, or another name"
-        )
+    check_new_files([out, _table_path(out)], overwrite)
 
 
 def _message_sizes(options: CalibrateOptions) -> list[int]:
@@ -493,7 +488,7 @@ def _write_outputs(options: CalibrateOptions, cluster: Cluster, table: Any) -> N
         return
     contents = {options.out: _cluster_toml(cluster).encode()}
     if table is not None:
-        contents[_table_path(options.out)] = table.text().encode()
+        contents[_table_path(options.out)] = table.to_json().encode()
     write_files_atomically(contents)
 
 

@@ -40,6 +40,7 @@ class CompareOptions:
     compute: str | None
     out: Path | None
     resume: Path | None = None
+    overwrite: bool = False
     checkpoint_every: int = 0
     target_loss: float | None = None
     target_metric: float | None = None
@@ -53,7 +54,7 @@ class CompareOptions:
 
     def persistent_options(self) -> dict[str, Any]:
         """Return the options that affect the results, which are saved with the grid for `--resume`."""
-        transient = ("out", "resume", "jobs", "timeout", "max_restarts")
+        transient = ("out", "resume", "overwrite", "jobs", "timeout", "max_restarts")
         return {name: value for name, value in asdict(self).items() if name not in transient}
 
 
@@ -137,6 +138,7 @@ def grid_from_options(options: CompareOptions) -> Grid:
         checkpoint_every=options.checkpoint_every,
         out=options.out,
         resume=options.resume is not None,
+        overwrite=options.overwrite,
         jobs=options.jobs,
         timeout=options.timeout,
         max_restarts=options.max_restarts,

@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from geartrain.cli.commands.predict import ComputeFlag, JsonFlag, TaskFlag, WorkloadFlag
-from geartrain.cli.output import locked_output_folder, print_json, print_notes, stdout_console, try_write
+from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stdout_console, try_write
+from geartrain.common.write import output_folder, write_into
 
 if TYPE_CHECKING:
     from geartrain.analysis.planner.export import PlanInputNames
     from geartrain.analysis.planner.request import PlanRequest
 
+
+_OUTPUT_FILES = ("plan.py", "plan.toml", "plan.sh", "plan.json")
 
 EPILOG = (
     "Examples:\n\n"
@@ -54,6 +57,7 @@ def plan(
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Write plan.py, plan.toml, plan.sh and plan.json there.")
     ] = None,
+    overwrite: OverwriteFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Choose strategy, batch size, workers, servers and settings for a model on a cluster, and explain why.
@@ -72,21 +76,21 @@ def plan(
         statistics=statistics,
         compute=compute,
     )
-    raise typer.Exit(run_plan(request, names, out, as_json))
+    raise typer.Exit(run_plan(request, names, out, overwrite, as_json))
 
 
-def run_plan(request: PlanRequest, names: PlanInputNames, out: Path | None, json: bool) -> int:
+def run_plan(request: PlanRequest, names: PlanInputNames, out: Path | None, overwrite: bool, json: bool) -> int:
     """Find, print and optionally save the plan, and return the exit code."""
     from geartrain.analysis.planner.export import as_json
     from geartrain.analysis.report.result import print_display_items
     from geartrain.api.plan import run_planner
 
-    with locked_output_folder(out):
+    with output_folder(out, _OUTPUT_FILES, overwrite=overwrite):
         result = run_planner(request, names)
         if json:
             print_json(as_json(result.plan, names))
         else:
             print_display_items(stdout_console(), result.display_items())
-        write_ok = out is None or try_write(lambda: print_notes(f"plan: {result.save(out) / 'plan.py'}"))
+        write_ok = out is None or try_write(lambda: print_notes(f"plan: {write_into(out, result.files()) / 'plan.py'}"))
         print_notes(*request.compute_model.report())
     return 0 if write_ok else 1

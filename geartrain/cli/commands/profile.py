@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_flops, format_time
-from geartrain.common.write import check_writable, write_files_atomically
+from geartrain.common.write import check_new_files, write_files_atomically
 from geartrain.perf.cluster.device import load_device
 from geartrain.perf.trace.text import print_full_width
 
@@ -81,9 +81,7 @@ def _validate_options(options: ProfileOptions) -> None:
         raise ConfigurationError("--batch says how many samples of a task are taken at once; give --task, too")
     if options.task is not None and options.trace is not None:
         raise ConfigurationError("--task measures operations on this machine, --trace reads what ran; give one of them")
-    check_writable(options.out)
-    if options.out.exists() and not options.overwrite:
-        raise ConfigurationError(f"{options.out} exists already; give --overwrite to overwrite it, or another name")
+    check_new_files([options.out], options.overwrite)
 
 
 def _import_trace(options: ProfileOptions) -> DeviceProfile:

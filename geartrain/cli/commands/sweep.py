@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,7 +19,7 @@ from geartrain.cli.commands.predict import (
     WorkloadFlag,
 )
 from geartrain.cli.output import (
-    locked_output_folder,
+    OverwriteFlag,
     print_json,
     print_notes,
     stderr_console,
@@ -26,11 +27,14 @@ from geartrain.cli.output import (
     stdout_console,
     try_write,
 )
+from geartrain.common.write import output_folder, remove_outputs, write_into
 from geartrain.perf.trace.progress import no_progress
 
 if TYPE_CHECKING:
     from geartrain.api.sweep import PreparedSweep
 
+
+_OUTPUT_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv")
 
 EPILOG = (
     "Examples:\n\n"
@@ -73,6 +77,7 @@ def sweep(
         Path | None,
         typer.Option(metavar="DIR", help="Write index.html, curves.svg, map.svg, sweep.json and sweep.csv there."),
     ] = None,
+    overwrite: OverwriteFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Vary one or two parameters, and show which strategy wins where and at which value that changes.
@@ -94,15 +99,15 @@ def sweep(
         batch_split=batch_split,
         simulated=simulate,
     )
-    raise typer.Exit(run_sweep(prepared_sweep, out, as_json))
+    raise typer.Exit(run_sweep(prepared_sweep, out, overwrite, as_json))
 
 
-def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, json: bool) -> int:
+def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, json: bool) -> int:
     """Run, print and optionally save the sweep, and return the exit code."""
     from geartrain.analysis.report.result import print_display_items
     from geartrain.analysis.sweep.export import as_json
 
-    with locked_output_folder(out):
+    with output_folder(out, _OUTPUT_FILES, overwrite=overwrite):
         # Without a terminal, progress would be hundreds of uninformative lines.
         with stderr_progress(prepared_sweep.num_points) if stderr_console().is_terminal else no_progress() as progress:
             result = prepared_sweep.run(progress)
@@ -110,6 +115,12 @@ def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, json: bool) -> in
             print_json(as_json(result.grid))
         else:
             print_display_items(stdout_console(), result.display_items())
-        write_ok = out is None or try_write(lambda: print_notes(f"page: {result.save(out) / 'index.html'}"))
+        write_ok = out is None or try_write(lambda: _save(out, result.files()))
         print_notes(*prepared_sweep.base_specs[0].compute_model.report())
     return 0 if write_ok and all(point.winner is not None for point in result.grid.points) else 1
+
+
+def _save(out: Path, files: Mapping[str, bytes]) -> None:
+    write_into(out, files)
+    remove_outputs(out, set(_OUTPUT_FILES) - set(files))  # the map of an earlier two-parameter sweep
+    print_notes(f"page: {out / 'index.html'}")

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.analysis.validation.case_runner import CELLS_DIR
+from geartrain.analysis.validation.case_runner import CELLS_DIR, RUNS_DIR
 from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, list_cases, load_grids
 from geartrain.analysis.validation.network import check_network
 from geartrain.analysis.validation.published import check_published
 from geartrain.analysis.validation.runs import run_cases, runs_section, unavailable_section
 from geartrain.analysis.validation.section import ValidationSection, print_section, validation_json
 from geartrain.cli.output import (
-    locked_output_folder,
     print_json,
     print_notes,
     stderr_progress,
@@ -21,7 +20,7 @@ from geartrain.cli.output import (
     try_write,
 )
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.write import write_files_atomically
+from geartrain.common.write import output_folder, write_files_atomically
 from geartrain.perf.trace.files import pretty_json
 
 NETWORK, PUBLISHED = "network", "published"
@@ -39,6 +38,7 @@ class ValidateOptions:
     files: Path | None
     out: Path | None
     resume: Path | None
+    overwrite: bool = False
 
 
 def validate(options: ValidateOptions, as_json: bool) -> int:
@@ -54,7 +54,8 @@ def validate(options: ValidateOptions, as_json: bool) -> int:
     if options.resume and not any((options.resume / name).exists() for name in (RESULT_FILE, CELLS_DIR)):
         raise ConfigurationError(f"there is no validation to resume in {str(options.resume)!r}; begin one with --out")
     out = options.resume or options.out
-    with locked_output_folder(out):
+    names = (RESULT_FILE, CELLS_DIR, RUNS_DIR)
+    with output_folder(out, names, resume=options.resume is not None, overwrite=options.overwrite):
         return _validate(options, out, as_json)
 
 

@@ -1,0 +1,97 @@
+"""No command replaces results without being asked to, or changes anything outside its output folder."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import geartrain as gt
+from geartrain.cli.app import app
+from geartrain.common.errors import ConfigurationError, TaskError
+
+COMPARE = "compare --task digits --cluster ethernet-1g --ranks 2 --strategies synchronous --jobs 1"
+RUN = "synchronous--ethernet-1g--2"
+
+
+def run(command):
+    result = CliRunner().invoke(app, command.split(), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("finished")
+    run(f"{COMPARE} --steps 3 --checkpoint-every 2 --out {folder}")
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def out(finished, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return shutil.copytree(finished, tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"{COMPARE} --out out",
+        "compare --resume out --overwrite",
+        "plan --workload alexnet --cluster ethernet-1g --ranks 2 --out out",
+        "sweep --workload alexnet --cluster ethernet-1g --vary ranks=2,4 --out out",
+        "validate --only network --out out",
+        f"report out/{RUN} --out out/index.html",
+        "calibrate --out out/plan.toml",
+        "calibrate --profile out/validation.json",
+    ],
+)
+def test_results_are_not_replaced_by_default(out, command):
+    for name in ("plan.toml", "index.html", "validation.json"):
+        (out / name).write_text("earlier")
+    before = contents(out)
+    with pytest.raises(TaskError, match="--overwrite"):
+        run(command)
+    assert contents(out) == before
+
+
+def test_invalid_request_deletes_nothing_despite_overwrite(out):
+    before = contents(out)
+    with pytest.raises(ConfigurationError):
+        run(f"{COMPARE} --steps 0 --out out --overwrite")
+    assert contents(out) == before
+
+
+def test_overwrite_deletes_earlier_runs_and_keeps_other_files(out):
+    (out / "my--notes--1").mkdir()
+    training = gt.Run(task="digits", cluster="ethernet-10g", workers=2)
+    with pytest.raises(TaskError, match="overwrite=True"):
+        training.train(steps=1, out=out)
+    result = training.train(steps=1, out=out, overwrite=True)
+    assert {path.name for path in out.iterdir() if path.is_dir()} == {"my--notes--1", "synchronous--ethernet-10g--2"}
+    result.save(out)
+    with pytest.raises(TaskError, match="overwrite=True"):
+        result.save(out)
+    result.save(out, overwrite=True)
+
+
+@pytest.mark.parametrize("command", ["compare --resume out", f"{COMPARE} --out out --overwrite"])
+@pytest.mark.parametrize("name", [RUN, f"{RUN}/checkpoints", f"{RUN}/checkpoints/step-00000002", ".in-use"])
+def test_symbolic_links_are_not_followed(out, tmp_path, name, command):
+    (out / RUN / "run.json").unlink()
+    (out / ".in-use").write_text("precious")
+    (tmp_path / "outside").mkdir()
+    (out / name).symlink_to((out / name).rename(tmp_path / "outside" / "target"))
+    before = contents("outside")
+    with pytest.raises(TaskError, match="symbolic link"):
+        run(command)
+    assert contents("outside") == before
+
+
+def test_exported_runs_have_distinct_names(out):
+    shutil.copytree(out, "again")
+    assert run("export out again --to csv:tables").split() == [f"out/{RUN}", f"again/{RUN}"]
