@@ -255,6 +255,9 @@ def trace_step(
         dtype=dtype_key(first.dtype),
         element_size=first.element_size(),
         memory=fit_step_memory(memory[0], memory[1], _TRACE_BATCH_SIZES, update=0),
+        frozen_parameters=tuple(
+            ParameterSpec(key, tuple(p.shape), -1) for key, p in module.named_parameters() if not p.requires_grad
+        ),
     )
     if optimizer is None:
         return workload

@@ -190,6 +190,9 @@ def _flop(
         return _flop_of_nested(op, args)
     if op.formula is not None:
         return float(op.formula(*args, **kwargs, out_val=out))
+    if op.base == "_grouped_mm":  # each row or column is multiplied with the matrix of one group
+        left, right = args[:2]
+        return 2.0 * int(left.shape[-2:].numel() if right.dim() == 2 else left.numel()) * int(right.shape[-1])
     if op.base in _VECTOR_PRODUCTS:
         return 2.0 * int(args[_VECTOR_PRODUCTS[op.base]].numel())
     if op.base in _DATA_MOVEMENT:

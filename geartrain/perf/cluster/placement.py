@@ -1,7 +1,9 @@
 """Placement of a run's workers and services on the devices of a cluster."""
 
+import copy
+from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
@@ -190,6 +192,33 @@ class Placement:
     def bandwidth(self, src: int, dst: int) -> float:
         """Return the uncontended payload bytes per second between two ranks; infinite within a device."""
         return self._topology.bandwidth(self.route(src, dst))
+
+    def subgroup(self, ranks: Sequence[int], concurrent: Sequence[Sequence[int]]) -> "Placement":
+        """Return the placement of the workers `ranks` alone, renumbered from 0.
+
+        Args:
+            concurrent: All groups, including this one, that communicate at the same time. Each link's capacity is
+                divided by the number of groups that use it.
+        """
+        users = Counter[int]()
+        for group in concurrent:
+            # Behind a switch, a ring already touches every link that the group can use.
+            offsets = range(1, len(group)) if isinstance(self.cluster.topology, Matrix) else (1,)
+            routes = (self.route(rank, group[index - offset]) for index, rank in enumerate(group) for offset in offsets)
+            users.update({link for route in routes for link in route.links})
+        part = copy.copy(self)
+        for cached in ("distinct_ranks", "homogeneous"):
+            vars(part).pop(cached, None)
+        part.num_workers = part.num_ranks = len(ranks)
+        part.services, part.cache, part._routes = (), {}, {}
+        part.original_ranks = tuple(range(len(ranks)))
+        part._slots, part.nodes = tuple(self._slots[rank] for rank in ranks), tuple(map(self.node, ranks))
+        part.links = tuple(
+            replace(link, capacity=link.capacity / users[index]) if users[index] > 1 else link
+            for index, link in enumerate(self.links)
+        )
+        part._topology = replace(self._topology, links=part.links)
+        return part
 
     def _check_services(self, used: int) -> None:
         for service in self.services:

@@ -117,6 +117,7 @@ class Layer:
         recomputed_flop: Forward FLOPs per sample that backward recomputes; included in `backward_flop`.
         recomputed_layers: Number of layers, ending with this one, that are recomputed before its backward. Their
             kernels come first in `backward_kernels`.
+        recomputed_activation: Bytes per sample that this layer saves while it is being recomputed.
         forward_held, backward_held: Peak memory of this and earlier layers while this layer runs: activations,
             temporaries and the batch, but not parameters or finished gradients. Empty if not traced.
     """
@@ -138,6 +139,7 @@ class Layer:
     backward_kernels: tuple[Kernel, ...] = ()
     recomputed_flop: float = 0.0
     recomputed_layers: int = 0
+    recomputed_activation: float = 0.0
     forward_held: PeakMemory = ()
     backward_held: PeakMemory = ()
 
@@ -240,6 +242,7 @@ class Workload:
         sequence_blocks: Blocks that sequence parallelism can shard, in execution order.
         gradient_dtype: Gradient dtype if it differs from `dtype`, which is then the compute dtype.
         memory: Memory beyond parameters and optimizer state, traced on meta tensors; None if not traced.
+        frozen_parameters: Parameters that are not trained, with the index -1. `memory.buffers` includes them.
     """
 
     name: str
@@ -257,6 +260,7 @@ class Workload:
     sequence_blocks: tuple[SequenceBlock, ...] = ()
     gradient_dtype: str | None = None
     memory: StepMemory | None = None
+    frozen_parameters: tuple[ParameterSpec, ...] = ()
 
     def __hash__(self) -> int:
         # Hashing a thousand layers on every lookup is too slow. Equal workloads agree in these fields.
@@ -279,6 +283,16 @@ class Workload:
     def model_flop(self) -> float:
         """Forward and backward FLOPs per sample without recomputation, as counted by MFU."""
         return sum(layer.forward_flop + layer.backward_flop - layer.recomputed_flop for layer in self.layers)
+
+    @property
+    def compute_element_size(self) -> int:
+        """Bytes per element of activations, and of parameters while they are used."""
+        return min(2, self.element_size) if self.dtype in ("bf16", "fp16") else self.element_size
+
+    @property
+    def has_master_weights(self) -> bool:
+        """Whether parameters are stored in a wider dtype than the one that the model computes in."""
+        return self.compute_element_size < self.element_size
 
     @property
     def gradient_bytes(self) -> int:

@@ -110,6 +110,7 @@ def _layer_to_half_precision(layer: Layer, dtype: str) -> Layer:
         backward_fixed_bytes=backward[0],
         backward_bytes=backward[1],
         activation=layer.activation / 2,
+        recomputed_activation=layer.recomputed_activation / 2,
         forward_held=_adjust_peak(layer.forward_held, factor=0.5),
         backward_held=_adjust_peak(layer.backward_held, factor=0.5),
     )
@@ -290,7 +291,12 @@ def _reduce_held_memory(layer: Layer, per_sample: float) -> Layer:
 def _with_recomputation(layers: Sequence[Layer]) -> list[Layer]:
     before = accumulate((layer.activation for layer in layers), initial=0.0)
     changed = [
-        replace(layer, activation=0.0, forward_held=_adjust_peak(layer.forward_held, per_sample=-held))
+        replace(
+            layer,
+            activation=0.0,
+            recomputed_activation=layer.activation,
+            forward_held=_adjust_peak(layer.forward_held, per_sample=-held),
+        )
         for layer, held in zip(layers, before, strict=False)
     ]
     changed[0] = replace(changed[0], activation=input_bytes(layers[0]))

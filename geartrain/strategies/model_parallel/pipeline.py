@@ -9,9 +9,9 @@ from typing import ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.graph.pipeline import Pipelines, pipeline_cost
-from geartrain.distributed.parallel.uneven.partitioner import balance_chunks
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, step_times
+from geartrain.perf.graph.partition import balance_chunks
 from geartrain.perf.graph.schedule_actions import (
     PipelineLayout,
     PipelineScheduleName,

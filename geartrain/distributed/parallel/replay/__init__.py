@@ -1,1 +1,164 @@
-"""Timing-only execution of model parallelism on meta tensors."""
+"""Timing-only simulation of a parallel layout: each rank replays its step graph on meta tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import lru_cache, partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch
+from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.models.tasks.workload_cache import cached_task_workload
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.capture.accounting import OpCostSequence, charge_all
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.graph.builder import build_step_graph
+from geartrain.perf.graph.framework import select_framework
+from geartrain.perf.graph.local_model import LocalModel
+from geartrain.perf.graph.network import stage_groups
+from geartrain.perf.graph.nodes import (
+    Allocate,
+    AsyncCollective,
+    GraphNode,
+    MeshCollective,
+    StageRecv,
+    StageSend,
+    Subgraph,
+    WaitEvent,
+)
+from geartrain.perf.layout import Axes, ParallelLayout
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.definition import Task
+
+_DTYPES = {1: torch.uint8, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
+_GroupKey = tuple[Axes, tuple[int, ...], bool]
+"""The axes and stages of a process group, and whether it serves asynchronous collectives."""
+
+_local_model = lru_cache(maxsize=4)(LocalModel)  # shared by the simulated ranks, which are threads
+
+
+class ReplayWorker(Worker):
+    """Charges the operators of this rank's step graph and issues its collectives, without any model.
+
+    Unlike the analytical schedule, the simulator adds contention between streams, stragglers and faults.
+
+    Args:
+        ctx: Context of a run on meta tensors.
+        task: Task whose workload is replayed.
+        layout, framework, unreduced: See `geartrain.perf.graph.cost.layout_cost`.
+    """
+
+    def __init__(
+        self, ctx: Context, task: Task, layout: ParallelLayout, framework: str = "eager", unreduced: Axes = ()
+    ) -> None:
+        workload = task.workload if isinstance(task, WorkloadTask) else cached_task_workload(task)
+        self.local_model = _local_model(workload, layout, select_framework(framework, workload), unreduced)
+        self.model, self._ctx, self._stage = nn.Module(), ctx, layout.index(ctx.rank, ("pp",))
+        self._pipeline = layout.group(ctx.rank, ("pp",))
+        created = [(key, ctx.group(ranks)) for key, ranks in _process_groups(self.local_model)]
+        self._groups = {key: group for key, group in created if group is not None}
+        self._streams = {
+            axes: BackgroundCollectives(ctx, group, lambda _: None, "+".join(axes))
+            for (axes, _, is_async), group in self._groups.items()
+            if is_async
+        }
+        self._events: dict[Hashable, Callable[[], None]] = {None: lambda: None}
+
+    @property
+    def nonfinite_flag(self) -> Tensor:
+        return _buffer(4, 4)
+
+    def step(self, batches: Batches) -> StepResult:
+        samples, sends, workers = batches.take().num_samples, list[dist.Work](), self._ctx.workers
+        for node in _program(self.local_model, self._stage, samples):
+            if isinstance(node, OpCostSequence):
+                charge_all(node)
+            elif isinstance(node, MeshCollective):
+                _issue(node, self._groups[node.axes, node.stages, False])
+            elif isinstance(node, AsyncCollective):
+                self._start(node)
+            elif isinstance(node, WaitEvent):
+                self._events[node.event]()
+            elif isinstance(node, StageSend):
+                sends += post_send(_buffer(node.nbytes, 1), self._pipeline[node.stage], workers, node.tag)
+            elif isinstance(node, StageRecv):
+                works = post_recv(_buffer(node.nbytes, 1), self._pipeline[node.stage], workers, node.tag)
+                self._events[node.tag] = partial(wait_all, works)
+        wait_all(sends)
+        for stream in self._streams.values():
+            stream.wait()
+        return StepResult(None, samples)
+
+    def _start(self, node: AsyncCollective) -> None:
+        wait_for_input, done = self._events[node.after], self._ctx.queue()
+
+        def run(group: dist.ProcessGroup) -> None:
+            wait_for_input()
+            _issue(node.collective, group)
+            done.put(None)
+
+        self._streams[node.collective.axes].start(function=run)
+        self._events[node.event] = lambda: done.put(done.get())  # An event may have several waiters.
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        return
+
+    def close(self) -> None:
+        for stream in self._streams.values():
+            stream.close()
+
+
+@lru_cache(maxsize=128)
+def _program(model: LocalModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
+    """Return a stage's nodes without allocations, and with consecutive operators merged."""
+    program, pending, sequences = list[GraphNode | OpCostSequence](), list[OpCost](), dict[Hashable, OpCostSequence]()
+    for node in (*build_step_graph(model, stage, samples).nodes, WaitEvent(None)):
+        if isinstance(node, OpCost):
+            pending.append(node)
+        elif not isinstance(node, Allocate):
+            if pending:
+                program.append(sequences.setdefault(tuple(map(id, pending)), OpCostSequence(tuple(pending))))
+            program.append(node)
+            pending = []
+    return program
+
+
+@lru_cache(maxsize=4)
+def _process_groups(model: LocalModel) -> list[tuple[_GroupKey, list[int]]]:
+    """Return the process groups of all stages, since every rank must take part in creating each."""
+    layout, spans = model.layout, dict[tuple[_GroupKey, tuple[int, ...]], None]()
+    for stage in range(layout.pp):
+        for node in _program(model, stage, layout.num_microbatches):
+            call = node.collective if isinstance(node, AsyncCollective) else node
+            if isinstance(call, MeshCollective):
+                spans[(call.axes, call.stages, call is not node), call.stages or (stage,)] = None
+    return [(key, sorted(ranks)) for key, stages in spans for ranks in stage_groups(layout, key[0], stages).tolist()]
+
+
+@lru_cache(maxsize=1024)
+def _buffer(nbytes: int, element_size: int) -> Tensor:
+    with without_dispatch():
+        return torch.empty(nbytes // element_size, dtype=_DTYPES[element_size], device="meta")
+
+
+def _issue(call: MeshCollective, group: dist.ProcessGroup) -> None:
+    shard = _buffer(call.nbytes // group.size(), call.element_size)
+    full = _buffer(shard.nbytes * group.size(), call.element_size)
+    if call.kind == "all_reduce":
+        dist.all_reduce(_buffer(call.nbytes, call.element_size), group=group)
+    elif call.kind == "all_gather":
+        all_gather_single(full, shard, group=group)
+    elif call.kind == "reduce_scatter":
+        reduce_scatter_single(shard, full, group=group)
+    else:
+        dist.all_to_all_single(full, full, group=group)

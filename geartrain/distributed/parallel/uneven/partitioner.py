@@ -209,21 +209,3 @@ def _pareto_front(candidates: Sequence[_PartialPlan]) -> list[_PartialPlan]:
         if not front or candidate.all_reduce_time < front[-1].all_reduce_time:
             front.append(candidate)
     return front
-
-
-def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
-    """Return the block counts of `count` contiguous chunks that minimize the largest chunk's work."""
-    if count > len(work):
-        raise StrategyError(f"a model of {len(work)} part(s) cannot be cut into {count} pieces")
-
-    @functools.cache
-    def best(blocks: int, chunks: int) -> tuple[float, tuple[int, ...]]:
-        if chunks == 1:
-            return sum(work[:blocks]), (blocks,)
-        options = []
-        for cut in range(chunks - 1, blocks):
-            bottleneck, sizes = best(cut, chunks - 1)
-            options.append((max(bottleneck, sum(work[cut:blocks])), (*sizes, blocks - cut)))
-        return min(options)
-
-    return best(len(work), count)[1]

@@ -36,8 +36,9 @@ from geartrain.distributed.parallel.uneven.list_scheduling import (
     list_schedule,
     time_schedule,
 )
-from geartrain.distributed.parallel.uneven.partitioner import balance_chunks, partition_stages
+from geartrain.distributed.parallel.uneven.partitioner import partition_stages
 from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan, parse_plan
+from geartrain.perf.graph.partition import balance_chunks
 from geartrain.perf.graph.schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
 from geartrain.perf.workload.stages import as_block_chain
 from geartrain.strategies.data_parallel.single import Single

@@ -5,8 +5,8 @@ import pickle
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.uneven.partitioner import balance_chunks
 from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan, parse_plan, plan_transfers
+from geartrain.perf.graph.partition import balance_chunks
 
 
 @pytest.mark.parametrize("text", ["3@0", "2@0/1@1+2", "1.1@1/2.1@0", "1@3/1@0+1+2"])

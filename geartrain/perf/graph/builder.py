@@ -1,0 +1,167 @@
+"""Construction of the step graph of one pipeline stage, which all of its ranks with equal batches share."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import zip_longest
+
+from geartrain.perf.cluster.batch_split import even_split_size
+from geartrain.perf.graph.block_passes import block_pass
+from geartrain.perf.graph.local_model import LocalBlock, LocalChunk, LocalModel
+from geartrain.perf.graph.model_state import FlatBufferState, FullyShardState, ModelState, NodeRecorder
+from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
+from geartrain.perf.graph.schedule_actions import ActionKind, PipelineAction, actions_by_stage, prefetches_receives
+from geartrain.perf.layout import Axes, without
+
+_cached_actions = lru_cache(maxsize=8)(actions_by_stage)
+
+
+@dataclass(frozen=True)
+class StepGraph:
+    """The nodes of one rank's training step, and the bytes per category that it keeps in host memory."""
+
+    nodes: Subgraph
+    host_memory: Mapping[str, int]
+
+
+def build_step_graph(model: LocalModel, stage: int, local_batch: int, staging_copy: bool = False) -> StepGraph:
+    """Return the graph of a rank of pipeline stage `stage` that loads `local_batch` samples per step.
+
+    Args:
+        staging_copy: Whether the backend copies the buffers of collectives, which takes memory.
+    """
+    return _StageBuilder(model, stage, local_batch, staging_copy).build()
+
+
+class _StageBuilder:
+    """Walks a stage's actions. An action that finds the same buffers as an earlier one reuses its subgraph."""
+
+    def __init__(self, model: LocalModel, stage: int, local_batch: int, staging_copy: bool) -> None:
+        self._model, self._layout, self._stage, self._local_batch = model, model.layout, stage, local_batch
+        self._out = NodeRecorder()
+        sharded = any(plan.param_shard or plan.grad_shard or plan.cpu_offload for plan in model.layout.plans)
+        self._state: ModelState = (
+            FlatBufferState(model, stage, self._out)
+            if model.framework.flat_buffers and not sharded
+            else FullyShardState(model, stage, self._out, staging_copy)
+        )
+        self._cache = dict[Hashable, tuple[Subgraph, dict[Hashable, Allocate]]]()
+
+    def build(self) -> StepGraph:
+        layout, nodes = self._layout, self._out.nodes
+        schedule = layout.schedule if layout.pp > 1 else "1f1b"
+        actions = _cached_actions(schedule, layout.pp, layout.num_chunks, layout.num_microbatches)[self._stage]
+        receives, ahead = [self._receives(action) for action in actions], prefetches_receives(schedule)
+        self._state.begin_step()
+        nodes.append(Allocate("buffers", self._module_buffers()))
+        if self._model.framework.keeps_receive_buffers:
+            nodes.append(Allocate("buffers", sum(receive.nbytes for row in receives for receive in row)))
+        nodes += receives[0] if ahead else ()
+        for action, needed, following in zip_longest(actions, receives, receives[1:]):
+            nodes += (following or ()) if ahead else needed
+            nodes += [*(WaitEvent(receive.tag) for receive in needed), self._action(action), *self._sends(action)]
+        self._state.end_step()
+        return StepGraph(Subgraph(tuple(nodes)), dict(self._state.host))
+
+    def _module_buffers(self) -> int:
+        workload = self._model.workload
+        frozen = workload.compute_element_size * sum(parameter.numel for parameter in workload.frozen_parameters)
+        return max(0, workload.memory.buffers - frozen) // self._layout.pp if workload.memory else 0
+
+    def _samples(self, action: PipelineAction) -> int:
+        return even_split_size(self._local_batch, self._layout.num_microbatches, action.microbatch)
+
+    def _receives(self, action: PipelineAction) -> list[StageRecv]:
+        return [StageRecv(*message) for message in self._messages(action, -1 if action.kind == "F" else 1)]
+
+    def _sends(self, action: PipelineAction) -> list[StageSend]:
+        return [StageSend(*message) for message in self._messages(action, 1 if action.kind == "F" else -1)]
+
+    def _messages(self, action: PipelineAction, offset: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the peer stage, bytes and tag of an action's message with the adjacent chunk, if there is one."""
+        chunks, peer = self._model.chunks, action.chunk + offset
+        if action.kind != "W" and 0 <= peer < len(chunks):
+            boundary = min(peer, action.chunk)
+            block = chunks[boundary].blocks[-1]
+            nbytes = self._samples(action) * block.source.block.numel * block.source.block.element_size
+            if self._model.framework.splits_whole_sequence:
+                nbytes //= block.split.tp * block.split.cp
+            tag = 2 * (action.microbatch * len(chunks) + boundary) + (action.kind != "F")
+            yield peer % self._layout.pp, nbytes, tag
+
+    def _action(self, action: PipelineAction) -> Subgraph:
+        out, samples = self._out, self._samples(action)
+        last = action.kind != "F" and action.microbatch == self._layout.num_microbatches - 1
+        key = action.kind, action.chunk, samples, last, frozenset(out.live)
+        if key not in self._cache:
+            outer, out.nodes = out.nodes, []
+            if action.kind == "F":
+                self._forward(self._model.chunks[action.chunk], samples)
+            else:
+                self._backward(self._model.chunks[action.chunk], samples, action.kind, last)
+            self._cache[key], out.nodes = (Subgraph(tuple(out.nodes)), out.live), outer
+        subgraph, live = self._cache[key]
+        out.live = dict(live)
+        return subgraph
+
+    def _forward(self, chunk: LocalChunk, samples: int) -> None:
+        state, nodes, upcoming = self._state, self._out.nodes, list(chunk.units)
+        if chunk.root.numel:
+            state.unshard(upcoming.pop(0), upcoming)
+        for index, block in enumerate(chunk.blocks):
+            for _ in block.units:
+                state.unshard(upcoming.pop(0), upcoming)
+            nodes.append(block_pass(block.split, self._block_samples(block, samples), "F"))
+            nodes += self._redistribution(chunk, index, samples, backward=False)
+            for unit in block.units:
+                if upcoming or unit is not block.units[0]:  # Backward begins with the last block.
+                    state.after_forward(unit)
+
+    def _backward(self, chunk: LocalChunk, samples: int, kind: ActionKind, last: bool) -> None:
+        state, nodes = self._state, self._out.nodes
+        upcoming = [unit for block in reversed(chunk.blocks) for unit in block.units]
+        for index, block in reversed(list(enumerate(chunk.blocks))):
+            for _ in block.units:
+                state.unshard(upcoming.pop(0), upcoming)
+            new_gradients = state.allocates_gradients(block.units[0] if block.units else chunk.root)
+            nodes.append(block_pass(block.split, self._block_samples(block, samples), kind, new_gradients))
+            nodes += self._redistribution(chunk, index, samples, backward=True) if kind != "W" else ()
+            if kind != "I":
+                state.keep_gradients(block, chunk.root)
+                for unit in reversed(block.units):
+                    state.after_backward(unit, last)
+        if kind != "I":
+            state.after_backward(chunk.root, last)
+
+    def _block_samples(self, block: LocalBlock, samples: int) -> float:
+        """Return a block's micro-batch size, which differs from the default if its tensor-parallel degree does."""
+        return samples * block.split.tp / self._layout.size(self._layout.default.tensor)
+
+    def _activation_splits(self, chunk: LocalChunk, index: int) -> tuple[Axes, Axes, Axes, Axes]:
+        """Return the axes on which a block scatters the batch, gathers it, and splits the context and the sequence."""
+        if not 0 <= index < len(chunk.blocks):
+            return (), (), (), ()
+        plan, default = chunk.blocks[index].split.plan, self._layout.default.tensor
+        batch = without(default, plan.tensor), without(plan.tensor, default)
+        if self._model.framework.splits_whole_sequence:
+            return *batch, (), ()
+        return *batch, plan.context, plan.tensor if plan.sequence_parallel else ()
+
+    def _redistribution(self, chunk: LocalChunk, index: int, samples: int, backward: bool) -> Iterator[GraphNode]:
+        """Yield the all-gathers where a run of blocks with equally split activations begins or ends."""
+        splits = scattered, gathered, context, sequence = self._activation_splits(chunk, index)
+        if not any(splits):
+            return
+        block, step = chunk.blocks[index], -1 if backward else 1
+        size = block.source.block.element_size
+        hidden = block.source.block.numel * size
+        local = round(self._block_samples(block, samples) * hidden)
+        if gathered and not backward:  # the ranks compare shapes and agree on a seed
+            yield MeshCollective("all_gather", gathered, 8 * self._layout.size(gathered), 4)
+        gathers = [(gathered, local)] if splits != self._activation_splits(chunk, index - step) else []
+        if splits != self._activation_splits(chunk, index + step):
+            gathers += [(sequence, local // block.split.cp), (() if backward else context, local)]
+            gathers.append((scattered, samples * hidden))
+        yield from (MeshCollective("all_gather", axes, nbytes, size) for axes, nbytes in gathers if axes)

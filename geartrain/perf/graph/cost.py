@@ -1,0 +1,157 @@
+"""The time, traffic and peak memory of a training step under a parallel layout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cache
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geartrain.common.errors import StrategyError
+from geartrain.perf.cluster.batch_split import even_split_size, split_proportionally
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
+from geartrain.perf.graph.builder import StepGraph, build_step_graph
+from geartrain.perf.graph.framework import select_framework
+from geartrain.perf.graph.local_model import LocalModel
+from geartrain.perf.graph.network import MeshNetwork
+from geartrain.perf.graph.scheduler import DeviceTimer, schedule
+from geartrain.perf.layout import Axes, ParallelLayout
+from geartrain.perf.memory import total_bytes
+from geartrain.perf.step_cost import Cost, Traffic
+from geartrain.perf.workload.spec import Workload
+
+_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
+
+
+def layout_cost(
+    workload: Workload,
+    layout: ParallelLayout,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel = ROOFLINE,
+    framework: str = "eager",
+    unreduced: Axes = (),
+) -> Cost:
+    """Build and schedule the step graph of a layout.
+
+    Each pipeline stage advances at the pace of its slowest rank and its slowest process groups.
+
+    Args:
+        workload, placement, batch, compute_model: See `Strategy.cost`.
+        layout: Layout of the placement's workers, with split points if it has several stages.
+        framework: Name of a framework profile.
+        unreduced: Batch axes on which gradients are not reduced.
+
+    Raises:
+        StrategyError: If the layout does not suit the workload or the batch.
+    """
+    model = LocalModel(workload, layout, select_framework(framework, workload), unreduced)
+    _check_features(model)
+    local_batches, network = _local_batches(layout, placement, batch), MeshNetwork(layout, placement)
+    timers = _device_timers(placement, compute_model)
+    staging_copy, sent = bool(placement.cluster.collectives.staging_copy), np.zeros((layout.world_size, 2))
+    slowest, fullest = list[tuple[StepGraph, DeviceTimer]](), list[StepGraph]()
+    for stage, ranks in enumerate(np.array(layout.groups(("pp",))).T):
+        candidates = list[tuple[StepGraph, DeviceTimer]]()
+        for samples in np.unique(local_batches[ranks]).tolist():
+            graph, members = (
+                build_step_graph(model, stage, samples, staging_copy),
+                ranks[local_batches[ranks] == samples],
+            )
+            sent[members] = network.traffic(graph.nodes.communication, stage)[members]
+            candidates += [(graph, timer) for timer in dict.fromkeys(timers[rank] for rank in members.tolist())]
+        slowest.append(max(candidates, key=lambda pair: pair[1](pair[0].nodes).from_idle))
+        fullest.append(candidates[-1][0])
+    compute, bubble, exposed, hidden = _time_breakdown(slowest, network)
+    peak = max((graph.nodes.memory.peak for graph in fullest), key=total_bytes)
+    traffic = cache(lambda nbytes, messages: Traffic(nbytes=nbytes, messages=messages))
+    return Cost(
+        compute=compute,
+        bubble=bubble,
+        exposed_communication=exposed,
+        hidden_communication=hidden,
+        sent=tuple(map(traffic, *sent.T.tolist())),
+        memory=dict.fromkeys(_CATEGORIES, 0) | {category: nbytes for category, nbytes in peak.items() if nbytes},
+        host=dict(max((graph.host_memory for graph in fullest), key=total_bytes)),
+        notes=tuple(_notes(model, placement, int(local_batches.max()), framework)),
+    )
+
+
+def _time_breakdown(stages: Sequence[tuple[StepGraph, DeviceTimer]], network: MeshNetwork) -> tuple[float, ...]:
+    """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication."""
+    graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
+    compute, busiest = max((timers[stage](graph).from_idle, stage) for stage, graph in enumerate(graphs))
+    bubble = max(0.0, schedule(graphs, timers, None) - compute) if len(stages) > 1 else 0.0
+    communication = sum(count * network.seconds(node, busiest) for node, count in graphs[busiest].communication.items())
+    exposed = max(0.0, schedule(graphs, timers, network) - compute - bubble) if communication else 0.0
+    return compute, bubble, exposed, max(0.0, communication - exposed)
+
+
+def _device_timers(placement: Placement, compute_model: ComputeModel) -> list[DeviceTimer]:
+    """Return the timer of each worker. Workers with the same device and speed share one."""
+    keys = [(id(placement.device(rank)), placement.speed(rank)) for rank in range(placement.num_workers)]
+    timers = {key: DeviceTimer(placement, keys.index(key), compute_model) for key in set(keys)}
+    return [timers[key] for key in keys]
+
+
+def _local_batches(layout: ParallelLayout, placement: Placement, batch: int) -> NDArray[np.int64]:
+    """Return the number of samples that each rank loads per step."""
+    if layout.world_size != placement.num_workers:
+        raise StrategyError(f"the layout has {layout.world_size} ranks, but there are {placement.num_workers} workers")
+    groups, count = np.array(layout.groups(layout.data_axes())), layout.num_microbatches
+    if placement.speeds is None:
+        sizes = [even_split_size(batch, groups.shape[1], index) for index in range(groups.shape[1])]
+    else:
+        sizes = split_proportionally(batch, np.take(placement.speeds, placement.nodes)[groups].min(axis=0).tolist())
+    if min(sizes) < count:
+        raise StrategyError(
+            f"num_microbatches={count}: a batch of {batch} gives a worker {min(sizes)} sample(s), too few for "
+            f"{count} micro-batches; give a batch of {count * len(sizes)} or more"
+        )
+    local_batches = np.zeros(layout.world_size, dtype=np.int64)
+    local_batches[groups] = sizes
+    return local_batches
+
+
+def _check_features(model: LocalModel) -> None:
+    """Raise `StrategyError` for a feature of the layout that would apply to no block of the model."""
+    plans, splits, name = model.layout.plans, set(model.splits), model.workload.name
+    if any(plan.sequence_parallel for plan in plans) and not any(split.plan.sequence_parallel for split in splits):
+        raise StrategyError(
+            f"sequence_parallel=true: {name} has no transformer blocks whose linear layers can all be split evenly; "
+            "give another tp, or sequence_parallel=false"
+        )
+    if any(plan.context for plan in plans) and not any(split.cp > 1 for split in splits):
+        raise StrategyError(
+            f"context parallelism needs fused attention, which {name} lacks; give attention=fused or cp=1"
+        )
+    dispatches = (split.is_expert_parallel(item) for split in splits for item in split.template.layers)
+    if any(plan.expert for plan in plans) and not any(dispatches):
+        raise StrategyError(f"{name} has no experts or embedding tables that ep divides evenly; give another ep")
+    for split in splits:
+        if split.template.seq_len % (parts := split.cp * (split.tp if split.plan.sequence_parallel else 1)):
+            raise StrategyError(
+                f"{name} has sequences of {split.template.seq_len} positions, which {parts} ranks cannot split evenly; "
+                "give another seq_len, tp or cp"
+            )
+
+
+def _notes(model: LocalModel, placement: Placement, local_batch: int, framework: str) -> Iterator[str]:
+    layout, count = model.layout, model.layout.num_microbatches
+    mesh = " x ".join(f"{axis}={layout.size((axis,))}" for axis in layout.axes) or "one rank"
+    chunks = f"; {'+'.join(str(len(chunk.blocks)) for chunk in model.chunks)} blocks" if layout.pp > 1 else ""
+    yield f"{mesh}{chunks}; {count} micro-batch(es) of {-(-local_batch // count)} sample(s)"
+    rows = [s.is_tensor_parallel(x) for s in model.splits if s.tp > 1 for x in s.template.layers if x.role == "rows"]
+    if any(plan.tensor for plan in layout.plans) and not (rows and all(rows)):
+        yield f"only {sum(rows)} of {len(rows)} pair(s) of linear layers are split; TP ranks repeat the rest"
+    if any(plan.expert for plan in layout.plans):
+        yield "every rank is assumed to receive the same number of tokens in all-to-alls"
+    if any(plan.cpu_offload for plan in layout.plans):
+        assumed = "" if placement.host(0) else "; the cluster file does not describe `host`, so usual rates are assumed"
+        yield f"the host stores and updates the shards, and copies to and from it block the device{assumed}"
+    if model.framework.name != framework:
+        yield f"predicted for eager PyTorch: the {framework} profile covers only transformers with dtype=bf16_mixed"
+    elif framework != "eager":
+        yield f"predicted for {model.framework.source}; give framework=eager for geartrain's own worker"

@@ -1,0 +1,296 @@
+"""The nodes that gather parameters, reduce gradients and update the weights of one pipeline stage."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field, replace
+
+from geartrain.perf.compute.compute import OpCost, update_op_cost
+from geartrain.perf.compute.offload import host_copy_cost, host_update_cost
+from geartrain.perf.graph.block_passes import local_layers
+from geartrain.perf.graph.kernel_sharding import find_matmul, sample_numel
+from geartrain.perf.graph.local_model import LocalBlock, LocalModel, ParameterUnit
+from geartrain.perf.graph.nodes import Allocate, AsyncCollective, CollectiveKind, GraphNode, MeshCollective, WaitEvent
+from geartrain.perf.layout import Axes, without
+
+_ELEMENT_SIZES: dict[str | None, int] = {"fp32": 4, "bf16": 2, "fp16": 2}
+_UNSHARDED = "unsharded blocks"
+_STEP_STATISTICS = 5
+"""Numbers, such as the loss, that the worker all-reduces after backward along with one flag per parameter."""
+
+
+@dataclass
+class NodeRecorder:
+    """Collects nodes, and tracks named buffers so that each is allocated and freed once."""
+
+    nodes: list[GraphNode] = field(default_factory=list)
+    live: dict[Hashable, Allocate] = field(default_factory=dict)
+
+    def hold(self, name: Hashable, category: str, nbytes: int) -> None:
+        """Allocate a buffer unless it is live."""
+        if name not in self.live:
+            self.nodes.append(self.live.setdefault(name, Allocate(category, nbytes)))
+
+    def free(self, *names: Hashable) -> None:
+        """Free those of the buffers that are live."""
+        for name in names:
+            if buffer := self.live.pop(name, None):
+                self.nodes.append(Allocate(buffer.category, -buffer.nbytes))
+
+
+class ModelState:
+    """Base class for the ways to store parameters, gradients and optimizer state. Its hooks do nothing.
+
+    Attributes:
+        host: Bytes per category in host memory.
+    """
+
+    def __init__(self, model: LocalModel, stage: int, out: NodeRecorder) -> None:
+        self._model, self._stage, self._out, self._units = model, stage, out, model.stage_units(stage)
+        self._workload, self._layout = model.workload, model.layout
+        self._stored_size = model.workload.element_size
+        self._param_size = _ELEMENT_SIZES.get(model.layout.precision.param_dtype, model.workload.compute_element_size)
+        self._reduce_size = _ELEMENT_SIZES.get(model.layout.precision.reduce_dtype, self._stored_size)
+        self.host = Counter[str]()
+
+    def begin_step(self) -> None:
+        """Allocate the state that exists between steps."""
+
+    def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
+        """Make a unit's parameters available, and prefetch the next of the `upcoming` units."""
+
+    def after_forward(self, unit: ParameterUnit) -> None:
+        """Release a unit that backward will not need at once."""
+
+    def allocates_gradients(self, unit: ParameterUnit) -> bool:
+        """Return whether the next backward pass creates new gradients, rather than adding to existing ones."""
+        return False
+
+    def keep_gradients(self, block: LocalBlock, root: ParameterUnit) -> None:
+        """Take over the gradients that a block's backward pass has produced."""
+
+    def after_backward(self, unit: ParameterUnit, last: bool) -> None:
+        """Release a unit and reduce its gradients. `last` marks the step's last micro-batch."""
+
+    def end_step(self) -> None:
+        """Complete the gradient reduction and run the optimizer."""
+
+    def _communicate(self, kind: CollectiveKind, axes: Axes, numel: int, size: int) -> None:
+        if axes and numel:
+            self._out.nodes.append(MeshCollective(kind, axes, numel * size, size))
+
+    def _move(self, nbytes: float, op: str = "copy", kernels: int = 1) -> None:
+        if nbytes:
+            self._out.nodes.append(OpCost(op, 0.0, nbytes, self._workload.dtype, kernels))
+
+    def _reduce_tied_gradients(self) -> None:
+        tied = {name for block in self._workload.blocks for name in block.tied_parameters}
+        holders, numels = dict[str, set[int]](), dict[str, int]()
+        for index, chunk in enumerate(self._model.chunks):
+            for parameter in (parameter for parameter in chunk.root.trainable if parameter.name in tied):
+                holders.setdefault(parameter.name, set()).add(index % self._layout.pp)
+                numels[parameter.name] = chunk.root.shard_numel(parameter)
+        for stages in sorted({tuple(sorted(stages)) for stages in holders.values()}):
+            if len(stages) > 1 and self._stage in stages:
+                nbytes = self._stored_size * sum(numels[name] for name in holders if holders[name] == set(stages))
+                self._out.nodes.append(MeshCollective("all_reduce", ("pp",), nbytes, self._stored_size, stages))
+
+    def _reduce_scalars(self, count: int) -> None:
+        if axes := without(self._layout.axes, self._model.unreduced):
+            stages = tuple(range(self._layout.pp)) if "pp" in axes else ()
+            self._out.nodes.append(MeshCollective("all_reduce", axes, 4 * count, 4, stages))
+
+    def _update(self, numel: int, tensors: int) -> None:
+        """Run the optimizer on the device."""
+        workload = self._workload
+        if "optimizer" in self._model.framework.fused:
+            self._move(numel * self._stored_size, "squares")  # the gradient norm
+            passes = 4 + 2 * workload.optimizer_state  # the fourth reads the new weights to cast them
+            self._move(numel * (passes * self._stored_size + self._param_size), "update")
+        elif numel:
+            kernels = max(1, round(workload.update_kernels * tensors / len(workload.parameters)))
+            self._out.nodes.append(replace(update_op_cost(workload, numel), num_kernels=kernels))
+            self._out.hold("update", "temporaries", self._update_temporaries(numel))
+
+    def _update_temporaries(self, numel: int) -> int:
+        memory = self._workload.memory
+        return round(memory.update * numel / self._workload.num_parameters) if memory else 0
+
+
+class FlatBufferState(ModelState):
+    """Megatron-LM's distributed optimizer: full 16-bit parameters and gradients, and sharded master weights."""
+
+    def begin_step(self) -> None:
+        hold, trained = self._out.hold, sum(unit.grad_numel for unit in self._units)
+        hold("parameters", "parameters", self._param_size * sum(u.numel * u.num_shards for u in self._units))
+        hold("gradients", "gradients", self._reduce_size * sum(u.grad_numel * u.num_shards for u in self._units))
+        hold("optimizer", "optimizer", round(trained * self._stored_size * (1 + self._workload.optimizer_state)))
+        # A matmul that accumulates its weight gradient in place hands autograd a placeholder, cached for each shape.
+        splits = {block.split for chunk in self._model.chunks[self._stage :: self._layout.pp] for block in chunk.blocks}
+        matmuls = (find_matmul(item.layer) for split in splits for item in local_layers(split))
+        shapes = {matmul.shapes[-2] for matmul in matmuls if matmul}
+        hold("placeholders", "temporaries", self._param_size * sum(map(sample_numel, shapes)))
+
+    def keep_gradients(self, block: LocalBlock, root: ParameterUnit) -> None:
+        unfused = [
+            p for item in local_layers(block.split) if not find_matmul(item.layer) for p in item.layer.parameters
+        ]
+        self._move(sum(p.numel for p in unfused) * (self._param_size + 2 * self._reduce_size), "add", len(unfused))
+
+    def end_step(self) -> None:
+        buffers = Counter[tuple[Axes, Axes]]()
+        for unit in self._units:
+            buffers[unit.plan.optim_shard, unit.replicas] += unit.grad_numel
+        for (shards, replicas), numel in buffers.items():
+            full = numel * self._layout.size(shards)
+            self._move(full * self._reduce_size * (3 if shards or replicas else 1), "merge")  # zeroing and scaling
+            self._communicate("reduce_scatter", shards, full, self._reduce_size)
+            self._communicate("all_reduce", replicas, numel, self._reduce_size)
+        self._reduce_tied_gradients()
+        self._reduce_scalars(1)
+        self._update(buffers.total(), len(buffers))
+        for (shards, _), numel in buffers.items():
+            self._communicate("all_gather", shards, numel * self._layout.size(shards), self._param_size)
+
+
+class FullyShardState(ModelState):
+    """geartrain's worker: master weights are sharded like the optimizer state, and `fully_shard` gathers each unit.
+
+    In a pipeline, PyTorch keeps units unsharded throughout the schedule and reduces gradients after it.
+
+    Args:
+        staging_copy: Whether the backend copies the buffer of an all-gather or reduce-scatter, as Gloo does.
+    """
+
+    def __init__(self, model: LocalModel, stage: int, out: NodeRecorder, staging_copy: bool) -> None:
+        super().__init__(model, stage, out)
+        self._staging_copy, self._pipelined = staging_copy, model.layout.pp > 1
+
+    def begin_step(self) -> None:
+        for unit in self._units:
+            trained = unit.grad_numel * self._stored_size
+            optimizer = round(trained * self._workload.optimizer_state)
+            if unit.plan.cpu_offload:
+                self.host.update(parameters=unit.numel * self._stored_size, gradients=trained, optimizer=optimizer)
+                self.host.update(temporaries=self._update_temporaries(unit.grad_numel))
+            else:
+                self._out.nodes.append(Allocate("parameters", unit.numel * self._stored_size))
+                self._out.nodes.append(Allocate("optimizer", optimizer))
+
+    def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
+        out = self._out
+        if ("parameters", unit) not in out.live:
+            self._start_gather(unit)
+            nbytes = unit.numel * unit.num_shards * self._param_size
+            if unit.plan.optim_shard:
+                out.nodes.append(WaitEvent(("gather", unit)))
+                self._move(2 * nbytes)
+            out.free(("staging", unit))
+            copied = unit.plan.optim_shard or unit.plan.cpu_offload or self._param_size != self._stored_size
+            out.hold(("parameters", unit), _UNSHARDED, nbytes if copied else 0)
+            out.free(("gather", unit))
+        for other in upcoming[: self._layout.overlap.prefetch]:
+            self._start_gather(other)
+
+    def _start_gather(self, unit: ParameterUnit) -> None:
+        out, plan, size = self._out, unit.plan, self._param_size
+        if ("parameters", unit) in out.live or ("gather", unit) in out.live:
+            return
+        axes = plan.optim_shard if self._pipelined else plan.param_shard or plan.optim_shard
+        if plan.cpu_offload:
+            out.nodes.append(host_copy_cost(unit.numel * self._stored_size))
+        self._move(unit.numel * (self._stored_size + size) if size != self._stored_size else 0)
+        if (outer := without(plan.optim_shard, axes)) and ("group shard", unit) not in out.live:
+            out.hold(("group shard", unit), "parameters", unit.numel * self._layout.size(outer) * size)
+            self._communicate("all_gather", outer, unit.numel * self._layout.size(outer), size)
+        nbytes = unit.numel * unit.num_shards * size if axes else 0
+        out.hold(("gather", unit), _UNSHARDED, nbytes)
+        if axes:
+            self._move(2 * unit.numel * size)
+            out.hold(("staging", unit), _UNSHARDED, nbytes * self._staging_copy)
+            out.nodes.append(AsyncCollective(MeshCollective("all_gather", axes, nbytes, size), ("gather", unit)))
+
+    def after_forward(self, unit: ParameterUnit) -> None:
+        if self._reshards(unit) and unit.plan.reshard_after_forward:
+            self._out.free(("parameters", unit))
+
+    def _reshards(self, unit: ParameterUnit) -> bool:
+        return not self._pipelined and bool(unit.plan.param_shard or (unit.plan.cpu_offload and unit.num_shards == 1))
+
+    def allocates_gradients(self, unit: ParameterUnit) -> bool:
+        return ("accumulated", unit) not in self._out.live or self._param_size != self._reduce_size
+
+    def keep_gradients(self, block: LocalBlock, root: ParameterUnit) -> None:
+        for unit in filter(self.allocates_gradients, block.units):
+            self._out.hold(("new", unit), "gradients", unit.grad_numel * unit.num_shards * self._param_size)
+        for parameter in block.root_parameters if self.allocates_gradients(root) else ():
+            if parameter.index >= 0:
+                self._out.hold(parameter.name, "gradients", parameter.numel * self._param_size)
+
+    def after_backward(self, unit: ParameterUnit, last: bool) -> None:
+        out, numel = self._out, unit.grad_numel * unit.num_shards
+        if self._reshards(unit) or (last and not self._pipelined):
+            out.free(("parameters", unit))
+        if ("accumulated", unit) in out.live:
+            self._move(numel * (self._param_size + 2 * self._reduce_size), "add", len(unit.trainable))
+        if not self._is_deferred(unit) and (last or unit.plan.grad_shard):
+            self._reduce(unit, last)
+        else:
+            out.free(("new", unit), *(parameter.name for parameter in unit.trainable))
+            out.hold(("accumulated", unit), "gradients", numel * self._reduce_size)
+
+    def _is_deferred(self, unit: ParameterUnit) -> bool:
+        """Return whether a unit's gradients are reduced only after all backward passes."""
+        return self._pipelined or not (unit.plan.grad_shard or self._layout.overlap.reduce_in_backward)
+
+    def _reduce(self, unit: ParameterUnit, last: bool) -> None:
+        out, plan, size = self._out, unit.plan, self._reduce_size
+        axes = plan.optim_shard if self._pipelined else plan.grad_shard or plan.optim_shard
+        full, shard = unit.grad_numel * unit.num_shards * size, unit.grad_numel * size
+        if not full:
+            return
+        if axes:
+            self._wait_for_reduce_scatter()
+            out.hold("reduce-scatter", _UNSHARDED, full * (1 + self._staging_copy))
+        self._move(2 * full if axes or unit.replicas else 0)
+        out.free(("new", unit), ("accumulated", unit), *(parameter.name for parameter in unit.trainable))
+        kept = full // self._layout.size(axes)
+        self._move(3 * kept if ("reduced", unit) in out.live else 0, "add")
+        out.hold(("reduced", unit), "gradients", 0 if plan.cpu_offload else kept * self._stored_size // size)
+        if axes:
+            out.nodes.append(AsyncCollective(MeshCollective("reduce_scatter", axes, full, size), "reduce-scatter"))
+        previous: Hashable = "reduce-scatter" if axes else None
+        across_groups = MeshCollective("reduce_scatter", without(plan.optim_shard, axes), kept, size)
+        for collective in (across_groups, MeshCollective("all_reduce", unit.replicas, shard, size)) if last else ():
+            if collective.axes:
+                out.nodes.append(AsyncCollective(collective, ("reduction", unit), previous))
+                previous = "reduction", unit
+                out.hold(previous, "gradients", 0)
+        if plan.cpu_offload:
+            out.nodes.append(host_copy_cost(unit.grad_numel * self._stored_size))
+
+    def _wait_for_reduce_scatter(self) -> None:
+        """Keep at most one reduce-scatter in flight, which bounds the memory of their inputs."""
+        if "reduce-scatter" in self._out.live:
+            self._out.nodes.append(WaitEvent("reduce-scatter"))
+            self._out.free("reduce-scatter")
+
+    def end_step(self) -> None:
+        out = self._out
+        for unit in filter(self._is_deferred, self._units):
+            out.free(("parameters", unit))
+            self._reduce(unit, last=True)
+        self._wait_for_reduce_scatter()
+        for unit in self._units:
+            if ("reduction", unit) in out.live:
+                out.nodes.append(WaitEvent(("reduction", unit)))
+            out.free(("group shard", unit), ("reduced", unit))
+        on_device = [unit for unit in self._units if not unit.plan.cpu_offload]
+        numel = sum(unit.grad_numel for unit in on_device)
+        out.hold("gradients", "gradients", numel * self._stored_size)
+        self._reduce_tied_gradients()
+        self._reduce_scalars(_STEP_STATISTICS + len(self._workload.parameters))
+        self._update(numel, sum(len(unit.trainable) for unit in on_device))
+        if self.host:
+            out.nodes.append(host_update_cost(self.host["gradients"], self._workload.optimizer_state))

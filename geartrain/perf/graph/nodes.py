@@ -1,0 +1,128 @@
+"""The nodes of a step graph. They hold FLOPs and bytes, not seconds, so one graph serves any cluster.
+
+A rank issues its nodes in order. An `OpCost` runs on the compute stream. Asynchronous nodes signal a named event, and
+`WaitEvent` makes the compute stream depend on it. Equal blocks and micro-batches share a `Subgraph`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal, NamedTuple
+
+from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.layout import Axes
+
+CollectiveKind = Literal["all_reduce", "all_gather", "reduce_scatter", "all_to_all"]
+
+
+class MeshCollective(NamedTuple):
+    """A blocking collective within each group of ranks along `axes`.
+
+    Attributes:
+        nbytes: Size of the unsharded buffer; see `geartrain.perf.comm.collectives`.
+        stages: The pipeline stages that take part, if `axes` includes "pp".
+    """
+
+    kind: CollectiveKind
+    axes: Axes
+    nbytes: int
+    element_size: int
+    stages: tuple[int, ...] = ()
+
+
+class AsyncCollective(NamedTuple):
+    """A collective that starts after the event `after` and earlier ones on the same axes, and then signals `event`."""
+
+    collective: MeshCollective
+    event: Hashable
+    after: Hashable = None
+
+
+class StageSend(NamedTuple):
+    """A non-blocking send to the corresponding rank of another pipeline stage."""
+
+    stage: int
+    nbytes: int
+    tag: int
+
+
+class StageRecv(NamedTuple):
+    """A non-blocking receive from another pipeline stage, which signals the event `tag`."""
+
+    stage: int
+    nbytes: int
+    tag: int
+
+
+class WaitEvent(NamedTuple):
+    """Blocks the compute stream until `event` is signaled."""
+
+    event: Hashable
+
+
+class Allocate(NamedTuple):
+    """Allocates device memory of a category such as "activations", or frees it if `nbytes` is negative."""
+
+    category: str
+    nbytes: int
+
+
+class MemoryUse(NamedTuple):
+    """Bytes per category, relative to the start of a subgraph, at its peak and at its end."""
+
+    peak: dict[str, int]
+    end: dict[str, int]
+
+
+@dataclass(frozen=True, eq=False)
+class Subgraph:
+    """A sequence of nodes. Subgraphs compare by identity, so results can be cached for each."""
+
+    nodes: tuple[GraphNode, ...]
+
+    def __iter__(self) -> Iterator[GraphNode]:
+        """Yield all nodes in order, expanding nested subgraphs."""
+        for node in self.nodes:
+            yield from node if isinstance(node, Subgraph) else (node,)
+
+    @cached_property
+    def memory(self) -> MemoryUse:
+        """The device memory that these nodes allocate."""
+        live, peak, total, peak_total = dict[str, int](), dict[str, int](), 0, 0
+        for node in self.nodes:
+            if isinstance(node, Subgraph):
+                highest, end = node.memory
+            elif isinstance(node, Allocate):
+                highest = end = {node.category: node.nbytes}
+            else:
+                continue
+            if (candidate := total + sum(highest.values())) > peak_total:
+                peak = live | {category: live.get(category, 0) + nbytes for category, nbytes in highest.items()}
+                peak_total = candidate
+            for category, nbytes in end.items():
+                live[category] = live.get(category, 0) + nbytes
+                total += nbytes
+        return MemoryUse(peak, live)
+
+    @cached_property
+    def communication(self) -> Counter[MeshCollective | StageSend]:
+        """How often each collective and send occurs. Sends are counted regardless of their tags."""
+        counts, nested = Counter[MeshCollective | StageSend](), Counter[Subgraph]()
+        for node in self.nodes:
+            if isinstance(node, Subgraph):
+                nested[node] += 1
+            elif isinstance(node, AsyncCollective):
+                counts[node.collective] += 1
+            elif isinstance(node, MeshCollective):
+                counts[node] += 1
+            elif isinstance(node, StageSend):
+                counts[StageSend(node.stage, node.nbytes, 0)] += 1
+        for subgraph, repeats in nested.items():
+            counts.update({node: repeats * count for node, count in subgraph.communication.items()})
+        return counts
+
+
+GraphNode = OpCost | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent | Allocate | Subgraph

@@ -1,0 +1,176 @@
+"""Scheduling of step graphs: each node starts when its stream is free and its dependencies have completed.
+
+A pipeline stage has a host, a compute stream, and one communication stream per process group. A message is transferred
+once it has been sent and its receive has been posted. Different streams do not slow each other down here; the simulator
+models that contention when it replays the graph.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Sequence
+from typing import NamedTuple
+
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.compute.offload import HOST_COPY_OP, HOST_UPDATE_OP, host_share
+from geartrain.perf.compute.stream_clocks import StreamClocks
+from geartrain.perf.graph.network import MeshNetwork
+from geartrain.perf.graph.nodes import (
+    Allocate,
+    AsyncCollective,
+    MeshCollective,
+    StageRecv,
+    StageSend,
+    Subgraph,
+    WaitEvent,
+)
+
+
+class BusyTime(NamedTuple):
+    """Consecutive work on the compute stream, in seconds.
+
+    Attributes:
+        host: Time that the host needs to launch it.
+        device: Time on the device if the host is far ahead.
+        from_idle: Time until it ends if the device was idle, and so has to wait for launches.
+    """
+
+    host: float
+    device: float
+    from_idle: float
+
+    def then(self, other: BusyTime) -> BusyTime:
+        """Return the time of this work followed by `other`."""
+        from_idle = max(self.from_idle + other.device, self.host + other.from_idle)
+        return BusyTime(self.host + other.host, self.device + other.device, from_idle)
+
+
+class DeviceTimer:
+    """Times operators on the device of `rank`, caching the results."""
+
+    def __init__(self, placement: Placement, rank: int, compute_model: ComputeModel) -> None:
+        self._placement, self._rank, self._compute_model = placement, rank, compute_model
+        self._cache = dict[OpCost | Subgraph, BusyTime]()
+
+    def __call__(self, node: OpCost | Subgraph) -> BusyTime:
+        """Return the time of an operator, or of all operators of a subgraph."""
+        time = self._cache.get(node)
+        if time is None:
+            time = self._cache[node] = self._time_op(node) if isinstance(node, OpCost) else self._time_all(node)
+        return time
+
+    def _time_all(self, graph: Subgraph) -> BusyTime:
+        total = BusyTime(0.0, 0.0, 0.0)
+        for node in graph.nodes:
+            if isinstance(node, (OpCost, Subgraph)):
+                total = total.then(self(node))
+        return total
+
+    def _time_op(self, op: OpCost) -> BusyTime:
+        device, speed = self._placement.device(self._rank), self._placement.speed(self._rank)
+        if op.name in (HOST_COPY_OP, HOST_UPDATE_OP):
+            seconds = host_share(self._placement, self._rank).seconds(op) or 0.0
+        elif self._compute_model.is_async:
+            clocks, launches = StreamClocks(), self._compute_model.launches(op, device)
+            for launch in launches:
+                clocks.run(launch)
+            return BusyTime(clocks.host / speed, sum(item.device for item in launches) / speed, clocks.device / speed)
+        else:
+            seconds = self._compute_model.seconds(op, device) / speed
+        return BusyTime(0.0, seconds, seconds)
+
+
+def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network: MeshNetwork | None) -> float:
+    """Return the seconds until the last pipeline stage has finished a step.
+
+    Args:
+        graphs, timers: The graph and the device of each stage.
+        network: Communication costs. With None communication is free, which leaves compute and pipeline bubbles.
+    """
+    posted = dict[Hashable, float]()  # times of sends, and of arrivals at collectives across stages
+    stages = [_StageClock(stage, timer, network, posted) for stage, timer in enumerate(timers)]
+    running = [stage.run(graph) for stage, graph in zip(stages, graphs, strict=True)]
+    while running:
+        before = len(posted), len(running)
+        running = [program for program in running if next(program, False)]
+        assert (len(posted), len(running)) != before, "the step graph deadlocks"
+    return max(stage.now for stage in stages)
+
+
+_Instruction = BusyTime | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent
+
+
+class _StageClock:
+    """Advances the streams of one pipeline stage."""
+
+    def __init__(
+        self, stage: int, timer: DeviceTimer, network: MeshNetwork | None, posted: dict[Hashable, float]
+    ) -> None:
+        self._stage, self._timer, self._network, self._posted = stage, timer, network, posted
+        self.now = self._host = 0.0
+        self._streams = defaultdict[Hashable, float](float)
+        self._events: dict[Hashable, float] = {None: 0.0}
+        self._receives = dict[Hashable, tuple[StageRecv, float]]()
+        self._rounds = defaultdict[Hashable, int](int)
+        self._compiled = dict[Subgraph, list[_Instruction]]()
+
+    def run(self, graph: Subgraph) -> Iterator[bool]:
+        """Run the graph, yielding True whenever it has to wait for another stage."""
+        for node in self._compile(graph):
+            if isinstance(node, BusyTime):
+                self.now = max(self.now + node.device, self._host + node.from_idle)
+                self._host += node.host
+            elif isinstance(node, WaitEvent):
+                if node.event in self._receives:
+                    yield from self._receive(*self._receives.pop(node.event))
+                self.now = max(self.now, self._events[node.event])
+            elif isinstance(node, AsyncCollective):
+                axes = node.collective.axes
+                start = max(self.now, self._streams[axes], self._events[node.after])
+                self._events[node.event] = self._streams[axes] = start + self._seconds(node.collective, self._stage)
+            elif isinstance(node, StageSend):
+                self._posted[node.tag] = self.now
+            elif isinstance(node, StageRecv):
+                self._receives[node.tag] = node, self.now
+            else:
+                yield from self._join_stages(node)
+
+    def _seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
+        return self._network.seconds(node, stage) if self._network else 0.0
+
+    def _receive(self, node: StageRecv, posted: float) -> Iterator[bool]:
+        while node.tag not in self._posted:
+            yield True
+        start = max(posted, self._posted[node.tag], self._streams[node.stage])
+        seconds = self._seconds(StageSend(self._stage, node.nbytes, 0), node.stage)
+        self._events[node.tag] = self._streams[node.stage] = start + seconds
+
+    def _join_stages(self, node: MeshCollective) -> Iterator[bool]:
+        self._rounds[node.stages] += 1
+        keys = {stage: (node.stages, self._rounds[node.stages], stage) for stage in node.stages}
+        self._posted[keys[self._stage]] = self.now
+        while not all(key in self._posted for key in keys.values()):
+            yield True
+        self.now = max(self._posted[key] for key in keys.values()) + self._seconds(node, self._stage)
+
+    def _compile(self, graph: Subgraph) -> list[_Instruction]:
+        """Flatten a subgraph, merging each run of operators and blocking collectives into one instruction."""
+        if graph in self._compiled:
+            return self._compiled[graph]
+        program = self._compiled[graph] = list[_Instruction]()
+        for node in graph.nodes:
+            if isinstance(node, Allocate):
+                continue
+            if isinstance(node, Subgraph):
+                part = self._compile(node)
+            elif isinstance(node, MeshCollective) and not node.stages:
+                seconds = self._seconds(node, self._stage)
+                part = [BusyTime(0.0, seconds, seconds)]
+            else:
+                part = [self._timer(node) if isinstance(node, OpCost) else node]
+            if program and part and isinstance(program[-1], BusyTime) and isinstance(part[0], BusyTime):
+                program[-1:] = [program[-1].then(part[0]), *part[1:]]
+            else:
+                program += part
+        return program
