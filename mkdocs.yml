@@ -41,6 +41,7 @@ nav:
   - Plan a run: plan.md
   - Memory: memory.md
   - Device time: device-time.md
+  - The step graph: step-graph.md
   - Simulate your script: simulate.md
   - Emulate a cluster: emulate.md
   - Accuracy of predictions: validate.md

@@ -76,4 +76,4 @@ def _build_rank_memory(
         host=host or {},
         host_limit=host_limit,
     )
-    return replace(usage, fits=usage.shortage is None)
+    return usage if usage.shortage is None else replace(usage, fits=False)

@@ -177,6 +177,11 @@ class Placement:
         return tuple(first.values())
 
     @cached_property
+    def workers_per_node(self) -> Counter[int]:
+        """The number of workers on each node."""
+        return Counter(self.nodes[: self.num_workers])
+
+    @cached_property
     def homogeneous(self) -> bool:
         """Whether all routes between workers are equivalent: one worker per node, on identical links."""
         one_per_node = len(set(self.nodes[: self.num_workers])) == self.num_workers

@@ -53,7 +53,7 @@ class HostShare:
 def host_share(placement: Placement, rank: int) -> HostShare:
     """Return a rank's share of its host, divided equally among the node's workers."""
     host = placement.host(rank) or DEFAULT_HOST
-    workers = max(1, placement.nodes[: placement.num_workers].count(placement.node(rank)))
+    workers = max(1, placement.workers_per_node[placement.node(rank)])
     bandwidth = (
         (host.optimizer_bandwidth or _OPTIMIZER_BANDWIDTH) / workers
         if host.link_bandwidth

@@ -42,13 +42,19 @@ class BlockSplit:
     tp: int
     cp: int
     ep: int
+    pipelined: bool
 
     def is_tensor_parallel(self, item: TracedLayer) -> bool:
         """Return whether the layer's features or vocabulary are sharded over the `tensor` axes."""
         divisible = self.tp > 1 and item.num_slices % self.tp == 0
         if item.role in _VOCAB_STYLES:
             return self.plan.vocab_parallel and (divisible or self.framework.vocab_multiple > 0)
-        return divisible and item.role in _PAIR_STYLES
+        unsplit = (item.spans_blocks and self.pipelined) or (item.role == "between" and self.gathers_features(item))
+        return divisible and item.role in _PAIR_STYLES and not unsplit
+
+    def gathers_features(self, item: TracedLayer) -> bool:
+        """Return whether the code between the linear layers of the layer's TP pair sees all features."""
+        return item.fused_pair and "linear" not in self.framework.fused
 
     def is_expert_parallel(self, item: TracedLayer) -> bool:
         """Return whether the layer's experts or table rows are sharded over the `expert` axes."""
@@ -166,6 +172,10 @@ class _PassBuilder:
         local = _LocalLayer(item.layer, "full" if item.recomputed else checkpoint, saved)
         if split.is_tensor_parallel(item):
             self._add_tensor_parallelism(local, item.role, items[index - 1].role if index else "other")
+            if split.gathers_features(item) and (matmul := find_matmul(item.layer)):
+                position, collectives = (-1, local.after) if item.role == "columns" else (-3, local.backward)
+                numel = split.tp * sample_numel(matmul.shapes[position])
+                collectives.append(self._collective("all_gather", split.plan.tensor, numel))
         if split.is_expert_parallel(item):
             experts = [position for position, other in enumerate(items) if other.role == "experts"]
             self._add_dispatch(local, item, index in experts[:1], index in experts[-1:])

@@ -170,4 +170,4 @@ class LocalModel:
             optim_shard=(),
         )
         degrees = size(plan.tensor), size(plan.context), size(plan.expert)
-        return BlockSplit(self.workload, template, plan, self.framework, *degrees)
+        return BlockSplit(self.workload, template, plan, self.framework, *degrees, pipelined=self.layout.pp > 1)

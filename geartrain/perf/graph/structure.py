@@ -24,12 +24,16 @@ class TracedLayer(NamedTuple):
         role: How parallelism can split it.
         num_slices: Number of heads, features, rows or experts that a parallel degree must divide.
         recomputed: Whether the workload itself checkpoints it.
+        fused_pair: Whether its TP pair has one fused projection, such as QKV, whose output is all-gathered.
+        spans_blocks: Whether its TP pair lies in several blocks, so that a pipeline could separate them.
     """
 
     layer: Layer
     role: LayerRole = "other"
     num_slices: int = 1
     recomputed: bool = False
+    fused_pair: bool = False
+    spans_blocks: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -156,22 +160,26 @@ def _exclude_tied_gradients(workload: Workload, layers: Sequence[list[TracedLaye
 
 
 def _assign_roles(workload: Workload, traced: Sequence[TracedLayer]) -> Iterator[TracedLayer]:
-    columns = {name: pair for pair in workload.tp_pairs for name in pair.columns}
-    rows = {name: pair for pair in workload.tp_pairs for name in pair.rows}
-    special, open_slices = _vocabulary_and_expert_roles([item.layer for item in traced]), 0
-    for index, (layer, _, _, recomputed) in enumerate(traced):
-        name = layer.name.partition("#")[0]
-        if name in columns:
-            open_slices = columns[name].num_slices
-            yield TracedLayer(layer, "columns", open_slices, recomputed)
-        elif name in rows:
-            open_slices = 0
-            yield TracedLayer(layer, "rows", rows[name].num_slices, recomputed)
-        elif open_slices:
-            yield TracedLayer(layer, "between", open_slices, recomputed)
+    layers = {item.layer.name: item.layer for item in traced}
+    block_of = {module: block for block in workload.blocks for module in block.modules}
+    members = dict[str, TracedLayer]()
+    for pair in workload.tp_pairs:
+        column, row = (
+            find_matmul(layers[name]) if name in layers else None for name in (pair.columns[0], pair.rows[0])
+        )
+        if column and row:
+            fused = len(pair.columns) == 1 and column.shapes[-1][-1] != row.shapes[-3][-1]
+            spans = len({block_of.get(enclosing_module(name, block_of)) for name in (*pair.columns, *pair.rows)}) > 1
+            member = TracedLayer(layers[pair.rows[0]], "rows", pair.num_slices, fused_pair=fused, spans_blocks=spans)
+            members |= dict.fromkeys(pair.columns, member._replace(role="columns")) | dict.fromkeys(pair.rows, member)
+    special, inside = _vocabulary_and_expert_roles([item.layer for item in traced]), None
+    for index, item in enumerate(traced):
+        if like := members.get(item.layer.name.partition("#")[0], inside):
+            inside = None if like.role == "rows" else like._replace(role="between")
+            yield like._replace(layer=item.layer, recomputed=item.recomputed)
         else:
             role, num_slices = special.get(index, ("other", 1))
-            yield TracedLayer(layer, role, num_slices, recomputed)
+            yield item._replace(role=role, num_slices=num_slices)
 
 
 def _vocabulary_and_expert_roles(layers: Sequence[Layer]) -> dict[int, tuple[LayerRole, int]]:

@@ -28,7 +28,6 @@ from geartrain.perf.graph.nodes import (
     MeshCollective,
     StageRecv,
     StageSend,
-    Subgraph,
     WaitEvent,
 )
 from geartrain.perf.layout import Axes, ParallelLayout

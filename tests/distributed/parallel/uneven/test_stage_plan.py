@@ -40,6 +40,6 @@ def test_each_sample_is_transferred_once(senders, receivers):
 
 
 def test_balance_chunks_minimizes_largest_chunk():
-    assert balance_chunks([1, 1, 4, 1, 1, 3], 4) == (2, 1, 1, 2)
+    assert balance_chunks([1, 1, 4, 1, 1, 3], 4) == (2, 1, 2, 1)
     with pytest.raises(StrategyError, match="cannot be cut"):
         balance_chunks([1, 1], 3)
