@@ -11,10 +11,11 @@ from typing import Any, TypeVar
 from geartrain.analysis.compare.folder import TIMINGS_FILE
 from geartrain.analysis.compare.grid import Grid
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
-from geartrain.api.run_config import RunConfig, trace_task
+from geartrain.api.run_config import RunConfig
 from geartrain.common.errors import ConfigurationError, RunError, TaskError
 from geartrain.common.read import track_input_files
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
+from geartrain.models.tasks.workload_cache import try_task_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.meta_device import check_models_fit
 from geartrain.perf.trace.means import WARMUP_STEPS
@@ -23,6 +24,7 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics
+from geartrain.training.task.preflight import validate_task
 
 _Value = TypeVar("_Value")
 
@@ -80,11 +82,13 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: GridOptions) -> Grid:
     strategies = [run.strategy for run in runs if (run.cluster, run.workers) == (first.cluster, first.workers)]
     batches = {run.workers: run.batch for run in runs}
     model_bytes = _validate_and_size_models(first, task, batches, options)
+    task_notes = validate_task(task, max(batches.values()), options.seed)
     engine_factory = _make_engine_factory(runs, options)
     return Grid(
         task=task,
         subject=task.name,
-        workload=first.workload or trace_task(task, options.seed),
+        workload=first.workload or try_task_workload(task, options.seed),
+        task_warnings=task_notes,
         meta=first.task is None,
         strategies=strategies,
         clusters=clusters,

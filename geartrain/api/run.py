@@ -45,7 +45,7 @@ class Run(RunConfig):
     Args:
         workload: A model for timing only, without weights or data: "resnet50", "gpt2:dtype=bf16", "hf:ID",
             "FILE.py:FUNCTION", a `geartrain.Model`, or a module with an `example_input_array`.
-        task: A model with data to actually train, instead of a workload: "digits", "FILE.py:CLASS", or a `Task`.
+        task: A model with data to actually train, instead of a workload: "digits", "FILE.py:NAME", or a `Task`.
         cluster: A preset ("ethernet-10g"), a TOML file, or a `Cluster`.
         strategy: For example "dasgd:period=4" or `geartrain.DaSGD(period=4)`. Default: "synchronous", or "single" for
             one worker.

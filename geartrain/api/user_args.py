@@ -51,11 +51,11 @@ def resolve_workload(value: WorkloadLike) -> Workload:
 
 
 def resolve_task(value: TaskLike) -> Task:
-    """Return the `Task` for a name, a "FILE.py:CLASS" string or a task object."""
+    """Return the `Task` for a name, a "FILE.py:NAME" string or a task object."""
     if isinstance(value, Task):
         return value
     if not isinstance(value, str):
-        raise argument_type_error("task", value, "a name like 'digits', 'FILE.py:CLASS', or a geartrain.Task")
+        raise argument_type_error("task", value, "a name like 'digits', 'FILE.py:NAME', or a geartrain.Task")
     if value in WORKLOADS:
         raise ConfigurationError(f"{value!r} is a workload: give --workload {value} instead of --task {value}")
     return get_task(value)

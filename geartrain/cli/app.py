@@ -106,7 +106,7 @@ def compare(
     context: typer.Context,
     task: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Train a task on real data (geartrain tasks, or FILE.py:CLASS)."),
+        typer.Option(metavar="NAME", help="Train a task on real data (geartrain tasks, or FILE.py:NAME)."),
     ] = None,
     workload: Annotated[
         str | None,

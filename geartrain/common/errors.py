@@ -9,6 +9,7 @@
     │   ├── StrategyError               invalid strategy string or option (also a ValueError)
     │   │   └── IncompatibleParts       strategy components that cannot be combined
     │   ├── TaskError                   unusable task, batch size or output folder
+    │   │   └── UntraceableTaskError    task that can be trained but not predicted
     │   ├── InsufficientMemoryError     no plan fits in device memory
     │   └── ScriptError                 script not supported by this engine
     └── RunError                        failure while ranks were running; has rank and step if known
@@ -78,6 +79,10 @@ class IncompatibleParts(StrategyError):
 
 class TaskError(ConfigurationError):
     """Raised for an unusable task, batch size or output folder."""
+
+
+class UntraceableTaskError(TaskError):
+    """A task's step cannot be traced, so it can be trained but not predicted."""
 
 
 class InsufficientMemoryError(ConfigurationError):

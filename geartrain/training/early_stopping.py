@@ -124,10 +124,10 @@ class EarlyStoppingMonitor:
             self._finalize_step(list(self._incomplete_steps.pop(step).values()))
 
     def _finalize_step(self, entries: list[ControlEntry]) -> None:
-        losses_and_samples = [(loss, samples) for _, _, _, loss, samples, _, _ in entries if loss is not None]
-        total = sum(samples for _, samples in losses_and_samples)
+        weighted_losses = [(loss, weight) for _, _, _, loss, weight, _, _ in entries if loss is not None]
+        total = sum(weight for _, weight in weighted_losses)
         if total:
-            self._losses.append(sum(loss * samples for loss, samples in losses_and_samples) / total)
+            self._losses.append(sum(loss * weight for loss, weight in weighted_losses) / total)
         target = self._targets.loss
         if target is not None and self._losses and sum(self._losses) / len(self._losses) <= target:
             self._reached_at.setdefault("loss", max(entry[-1] for entry in entries))
@@ -157,9 +157,9 @@ class EarlyStoppingMonitor:
         self.stop_step = state["stop"]
 
 
-def step_entry(step: int, rank: int, loss: float | None, samples: int, begin: float, end: float) -> ControlEntry:
+def step_entry(step: int, rank: int, loss: float | None, weight: float, begin: float, end: float) -> ControlEntry:
     """Return the control log entry for a finished step. `begin` and `end` are clock times in seconds."""
-    return ["step", step, rank, loss, samples, begin, end]
+    return ["step", step, rank, loss, weight, begin, end]
 
 
 def metric_entry(step: int, target_met: bool, timestamp: float, metrics: Mapping[str, float] = {}) -> ControlEntry:

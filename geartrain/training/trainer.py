@@ -17,10 +17,13 @@ from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointMa
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS
+from geartrain.training.core.step_scope import StepScope
 from geartrain.training.core.strategy import OnLostWorker, Strategy, check_batch_size, check_supports_meta
+from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.early_stopping import EarlyStoppingMonitor, StoppingTargets, metric_entry, step_entry
 from geartrain.training.task.batch import Batches
+from geartrain.training.task.data import ShardedBatches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics
 
@@ -72,6 +75,8 @@ class Trainer:
     def check(self, num_workers: int, seed: int = 0) -> None:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
         check_batch_size(self.strategy, num_workers, self.batch)
+        if self.task.sync_batch_norm:
+            check_sync_batch_norm(self.strategy)
         if self.steps < 1:
             raise TaskError(f"{self.steps} steps train nothing; take at least 1")
         for label, number in (("seed", seed), ("seed of the order of the data", self.seed)):
@@ -163,6 +168,7 @@ class _WorkerLoop:
         self._trainer, self._ctx, self._worker, self._checkpoint_manager = trainer, ctx, worker, checkpoint_manager
         with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
             self._batches = make_worker_batches(trainer, ctx)
+        self._step_scope = StepScope(ctx, trainer.strategy, trainer.task)
         self._nonfinite_flag = worker.nonfinite_flag
         self._losses: list[float | None] = []
         self._samples, self._paused_seconds = 0, 0.0
@@ -174,6 +180,13 @@ class _WorkerLoop:
         self._control_log = ctx.control_plane.open_control_log(PROGRESS) if needs_monitor else None
 
     def run(self) -> dict[str, Any]:
+        # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
+        if isinstance(self._batches, ShardedBatches) and not self._ctx.control_plane.has_virtual_clock:
+            with self._batches.prefetching():
+                return self._train()
+        return self._train()
+
+    def _train(self) -> dict[str, Any]:
         trainer, ctx, checkpoint_manager = self._trainer, self._ctx, self._checkpoint_manager
         first_step = self._resume()
         nonfinite_step = None
@@ -221,9 +234,11 @@ class _WorkerLoop:
     def _step(self, step: int) -> StepResult:
         ctx = self._ctx
         ctx.mark_step(step, "begin")
-        result = self._worker.step(self._batches)
+        with self._step_scope(step):
+            result = self._worker.step(self._batches)
+        items = {} if result.items is None else {"items": result.items}
         staleness = {} if result.staleness is None else {"staleness": result.staleness}
-        ctx.mark_step(step, "end", loss=result.loss, samples=result.samples, **staleness, **result.values)
+        ctx.mark_step(step, "end", loss=result.loss, samples=result.samples, **items, **staleness, **result.values)
         self._losses.append(result.loss)
         self._samples += result.samples
         if result.loss is not None and not math.isfinite(result.loss):
@@ -258,7 +273,7 @@ class _WorkerLoop:
         if monitor is None or control_log is None:
             return
         end = self._now()
-        control_log.post(step_entry(step, self._ctx.rank, result.loss, result.samples, begin, end))
+        control_log.post(step_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
         if targets.eval_interval and (step + 1) % targets.eval_interval == 0:
             with always_charged() if targets.charge_evaluation else uncharged():
                 self._evaluate(step, end, targets)

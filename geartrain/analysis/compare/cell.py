@@ -376,13 +376,14 @@ def _analytical_step_time(cost: Cost | None, mean: MeanStep | None, roofline: bo
 
 
 def _global_loss(breakdown: RunBreakdown, step: int) -> float | None:
-    """Mean loss of a step's global batch: the workers' means, weighted by their samples."""
+    """Mean loss of a step's global batch: the workers' means, weighted by their items or samples."""
     total, samples = 0.0, 0
     for rank in breakdown.ranks:
         for rank_step in rank.steps:
             if rank_step.step == step and rank_step.values.get("loss") is not None:
-                total += rank_step.values["loss"] * rank_step.values.get("samples", 1)
-                samples += rank_step.values.get("samples", 1)
+                count = rank_step.values.get("items", rank_step.values.get("samples", 1))
+                total += rank_step.values["loss"] * count
+                samples += count
     return total / samples if samples and math.isfinite(total) else None
 
 

@@ -63,6 +63,7 @@ class Grid:
         task: Task to train; for a workload, the task that replays its shapes on meta tensors.
         subject: Name of the task or workload, for tables and files.
         workload: Traced step for analytical models; None if tracing failed.
+        task_warnings: Warnings about the task, shown below the table.
         meta: Whether to run on meta tensors.
         strategies, clusters, ranks: Axes whose Cartesian product is the grid.
         engine: Creates the engine for a cell's cluster.
@@ -104,6 +105,7 @@ class Grid:
     checkpoint_every: int = 0
     targets: StoppingTargets | None = None
     jobs: int = 1
+    task_warnings: Sequence[str] = ()
     options: dict[str, Any] = field(default_factory=dict)
     asked: dict[str, Any] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)

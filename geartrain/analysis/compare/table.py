@@ -125,6 +125,9 @@ def comparison_parts(comparison: GridResults) -> Iterator[DisplayItem]:
     yield comparison_table(comparison)
     yield from (Paragraph(line, "red") for line in failure_messages(comparison))
     yield from (Paragraph(line, "yellow") for line in lost_worker_messages(comparison))
+    yield from (Paragraph(line, "yellow") for line in comparison.grid.task_warnings)
+    if comparison.grid.workload is None:
+        yield Paragraph("No prediction: the task cannot be traced. `geartrain predict` shows why.", "dim")
     notes = [LEGEND, *([CODEC_NOTE] if _uses_codec(comparison.results) else []), *target_notes(comparison.grid)]
     faults = [result for result in comparison.results if result.faults]
     notes += [EVENT_NOTE] if any(result.cell.cluster.events for result in faults) else []

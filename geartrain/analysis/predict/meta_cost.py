@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,7 +29,11 @@ from geartrain.training.trainer import make_worker_batches
 
 SIMULATED_COST_NOTE = "no analytical model: predicted by simulating a few steps"
 _WARMUP_STEPS = 2  # a strategy with a one-step delay needs the second step to reach steady state
-_MIN_MEASURED_STEPS = 2  # chosen
+_MEASURED_CYCLES = 2  # to notice if they differ
+UNEVEN_CYCLES_NOTE = (
+    "the simulated cycles sent different amounts, so the average may be wrong: set the strategy's cycle_steps to its "
+    "full period, and profiling_steps to the steps before it repeats"
+)
 
 _cache: LRUCache[Cost] = LRUCache(512)
 
@@ -38,7 +43,7 @@ def simulate_step_cost(
 ) -> Cost:
     """Return the equivalent of `Strategy.cost`, with the same arguments, from a simulated run.
 
-    Times and traffic are averaged over a full cycle, after two warm-up steps plus `profiling_steps`. Memory is that of
+    Times and traffic are averaged over two cycles, after two warm-up steps plus `profiling_steps`. Memory is that of
     a plain step plus the peak of the strategy's own tensors on rank 0.
 
     Raises:
@@ -58,7 +63,7 @@ def _simulate(
     strategy: Strategy, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
 ) -> Cost:
     warmup = _WARMUP_STEPS + strategy.profiling_steps
-    steps = warmup + strategy.cycle_steps * -(-_MIN_MEASURED_STEPS // strategy.cycle_steps)
+    steps = warmup + strategy.cycle_steps * _MEASURED_CYCLES
     run = _MetaTrainingProgram(strategy, WorkloadTask(workload), steps, batch, placement.speeds)
     record = SimulatedEngine(compute_model).run(
         run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
@@ -67,17 +72,20 @@ def _simulate(
     assert mean is not None, "a run that came to its end has steps"
     peak_bytes, owned_grad_bytes = record.results[0]
     samples = max(local_batch_sizes(placement, batch))
+    sent = traffic_per_step(record, warmup, steps - warmup)
+    last_cycle = traffic_per_step(record, steps - strategy.cycle_steps, strategy.cycle_steps)
+    is_steady = math.isclose(sum(rank.nbytes for rank in sent), sum(rank.nbytes for rank in last_cycle), rel_tol=0.01)
     return Cost(
         compute=mean.compute - mean.codec,
         codec=mean.codec,
         exposed_communication=mean.exposed_communication,
         wait=mean.wait,
         hidden_communication=mean.hidden_communication,
-        sent=_traffic_per_step(record, warmup, steps - warmup),
+        sent=sent,
         memory=worker_memory(
             workload, samples, gradients="kept" if owned_grad_bytes else "fresh", method=peak_bytes - owned_grad_bytes
         ),
-        notes=(SIMULATED_COST_NOTE,),
+        notes=(SIMULATED_COST_NOTE,) if is_steady else (SIMULATED_COST_NOTE, UNEVEN_CYCLES_NOTE),
     )
 
 
@@ -123,7 +131,7 @@ class _MetaTrainingProgram:
         return owned_grad_bytes
 
 
-def _traffic_per_step(record: RunRecord, warmup: int, steps: int) -> tuple[Traffic, ...]:
+def traffic_per_step(record: RunRecord, warmup: int, steps: int) -> tuple[Traffic, ...]:
     """Return each rank's traffic per step, averaged over the steps after warm-up."""
     marked = [log.steps for log in record.logs if len(log.steps) > warmup]  # a server may see fewer steps
     window = min(marks[warmup].begin for marks in marked), max(marks[-1].end for marks in marked)

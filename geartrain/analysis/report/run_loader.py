@@ -286,7 +286,7 @@ def _loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list
         loss, step = _as_finite(row.get("loss")), _as_finite(row.get("step"))
         if loss is None or step is None:
             continue
-        samples = _as_finite(row.get("samples"))
+        samples = _as_finite(row.get("items", row.get("samples")))
         totals = sums[int(step)]
         totals[0] += loss * (1.0 if samples is None else samples)
         totals[1] += 1.0 if samples is None else samples

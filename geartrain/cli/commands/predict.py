@@ -32,7 +32,7 @@ WorkloadFlag = Annotated[
     ),
 ]
 TaskFlag = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:CLASS).")
+    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:NAME).")
 ]
 BatchFlag = Annotated[
     int | None, typer.Option(metavar="N", help="Global batch size, over all workers; the same in all runs.")

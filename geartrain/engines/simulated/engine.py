@@ -30,7 +30,7 @@ from geartrain.engines.simulated.node_faults import (
     schedule_node_changes,
 )
 from geartrain.engines.simulated.process_group import BACKEND, SimulatedGroup, make_group
-from geartrain.engines.simulated.ranks import RankThreads, run_ranks, simulated_process
+from geartrain.engines.simulated.ranks import HostRngState, RankThreads, run_ranks, simulated_process
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange
@@ -105,7 +105,8 @@ class SimulatedEngine(Engine):
         """Run `main` on `placement`. `schedule_faults` sets up the handling of nodes that leave or join."""
         explain = FailureExplainer()
         fabric = explain.fabric = Fabric(placement, self._algorithms, explain)
-        ranks = RankThreads(fabric, seed, self._compute and with_contention(self._compute, fabric.placement))
+        compute = self._compute and with_contention(self._compute, fabric.placement)
+        ranks = RankThreads(fabric, seed, compute, () if meta else [HostRngState(seed)])
         store = SimulatedStore(fabric)
         fabric.scheduler.cpu_time = SimulatedHangDetector(fabric)
         schedule_faults(fabric)

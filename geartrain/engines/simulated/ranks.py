@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import gc
+import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol
 
+import numpy as np
 import torch
 
 from geartrain.common.errors import RunError
@@ -66,6 +68,27 @@ class TorchRngState:
         if not task_name:
             return self._default_state
         return torch.Generator().manual_seed(derive_seed(self._seed, rank, f"lane {task_name}")).get_state()
+
+
+class HostRngState:
+    """Per-thread state of the global generators of Python and NumPy.
+
+    NumPy's generator is swapped rather than copied, which would take longer than the rest of a thread switch.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+
+    def save(self) -> Any:
+        return random.getstate(), np.random.get_bit_generator()
+
+    def restore(self, state: Any) -> None:
+        random.setstate(state[0])
+        np.random.set_bit_generator(state[1])
+
+    def initial_state(self, rank: int, task_name: str) -> Any:
+        seed = derive_seed(self._seed, rank, f"host {task_name}")
+        return random.Random(seed).getstate(), np.random.MT19937(seed)
 
 
 class RankThreads:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from geartrain.common.errors import UntraceableTaskError
 from geartrain.models.tasks import TASKS
 from geartrain.models.trace_cache import cached_workload
 from geartrain.perf.workload.spec import Workload
@@ -21,3 +22,11 @@ def cached_task_workload(task: Task, seed: int = 0) -> Workload:
         return task_workload(task, seed)
 
     return cached_workload(f"task {task!r}", trace, min_seconds=0.0) if type(task) in TASKS.values() else trace()
+
+
+def try_task_workload(task: Task, seed: int = 0) -> Workload | None:
+    """Return the task's workload, or None if it cannot be traced. Training does not need one."""
+    try:
+        return cached_task_workload(task, seed)
+    except UntraceableTaskError:
+        return None

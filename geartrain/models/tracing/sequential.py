@@ -32,9 +32,9 @@ def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Blo
     if unknown := [name for name in names if name not in submodules]:
         blocks = ", ".join(block_names(model)) or "none"
         raise TaskError(
-            f"cuts() of task {task.name!r} names {unknown[0]!r}, and its model has no such submodule.\n"
+            f"split_points of task {task.name!r} names {unknown[0]!r}, and its model has no such submodule.\n"
             f"  its blocks: {blocks}\n"
-            "  return their names in order, or None to have them found"
+            "  give their names in order, or None to have them found"
         )
     return _describe_blocks(task, model, names, inputs)
 

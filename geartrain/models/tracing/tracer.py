@@ -7,8 +7,9 @@ and a linear fit separates fixed from per-sample costs.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -18,9 +19,10 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 
-from geartrain.common.errors import TaskError
+from geartrain.common.errors import TaskError, UntraceableTaskError
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.models.tracing.meta_device import MetaShapeCache, build_meta_model
+from geartrain.common.usercode.stack_frames import as_user_error
+from geartrain.models.tracing.meta_device import MetaShapeCache, build_meta_model, check_models_fit
 from geartrain.models.tracing.meta_device import OptimizerFactory as OptimizerFactory
 from geartrain.models.tracing.meta_device import StepFn as StepFn
 from geartrain.models.tracing.meta_device import copy_to_meta as copy_to_meta
@@ -42,6 +44,7 @@ from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.workload.spec import UNUSED, Block, Layer, ParameterSpec, SequenceBlock, TPPair, Workload
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
+from geartrain.training.task.rng import fork_rng
 
 _TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some operations
 
@@ -219,7 +222,13 @@ def _functional_layer_name(parent: str) -> str:
 
 
 def trace_step(
-    module: nn.Module, step: StepFn, *, name: str, source: str, optimizer: OptimizerFactory | None = None
+    module: nn.Module,
+    step: StepFn,
+    *,
+    name: str,
+    source: str,
+    optimizer: OptimizerFactory | None = None,
+    meta: bool = True,
 ) -> Workload:
     """Trace an arbitrary training step into a workload.
 
@@ -228,12 +237,13 @@ def trace_step(
         step: Function that runs the forward pass of a meta copy of the module and returns the loss.
         name, source: Name and source of the workload.
         optimizer: Function from parameters to the optimizer to trace. Defaults to SGD with momentum.
+        meta: If False, run a copy with real tensors instead, and let its errors propagate.
     """
     costs, shape_cache = OpCostCache(), MetaShapeCache()
     traces, memory = [], []
     for samples in _TRACE_BATCH_SIZES:
-        tracer = _Tracer(copy_to_meta(module), costs)
-        with explain_trace_errors(name), shape_cache:
+        tracer = _Tracer(_copy_module(module, meta), costs)
+        with explain_trace_errors(name) if meta else fork_rng(0), shape_cache:
             tracer.run(step, samples)
         traces.append([record for record in tracer.records if not record.empty])
         memory.append(tracer.memory)
@@ -315,7 +325,7 @@ def _with_update(workload: Workload, module: nn.Module, optimizer: OptimizerFact
     counted = _CostTotals()
     for count in (False, True):
         for p in parameters:
-            p.grad = torch.empty_like(p)
+            p.grad = torch.empty_like(p) if p.is_meta else torch.ones_like(p)
         tracker = AllocationTracker()
         with tracker, _CostCounter(costs) as counter:
             update.step()
@@ -377,21 +387,63 @@ def trace_workload(
 
 
 def task_workload(task: Task, seed: int = 0) -> Workload:
-    """Trace a task's model, loss and optimizer into a workload, with blocks from `split_points()`."""
+    """Trace a task's model, loss and optimizer into a workload, on meta tensors or else on a real batch.
+
+    Raises:
+        UntraceableTaskError: If both fail.
+        TaskError: If the task's split points are invalid.
+    """
     model = build_meta_model(task, seed)
-    example = task.example_batch(_TRACE_BATCH_SIZES[0])
+    chain = task_blocks(task, model)
+    with fork_rng(seed):
+        if task.autocast is None:  # autocast has no effect on meta tensors
+            with suppress(Exception):
+                return _trace_task(task, model, chain, meta=True)
+        try:
+            check_models_fit(task, 2, "make the model run on meta tensors", seed)
+            return _trace_task(task, task.build_model(seed), chain, meta=False)
+        except Exception as error:
+            reason = as_user_error(error) or error
+            raise UntraceableTaskError(f"task {task.name!r} cannot be traced: {reason}") from error
 
-    def step(meta_module: nn.Module, samples: int) -> Tensor:
-        inputs, targets = _meta_batch(example.inputs, samples), _meta_batch(example.targets, samples)
-        return task.compute_loss(meta_module, Batch.pair(inputs, targets, 1.0)).mean
 
-    workload = trace_step(model, step, name=task.name, source=task.source)
+def _trace_task(task: Task, model: nn.Module, chain: tuple[Block, ...], *, meta: bool) -> Workload:
+    step, samples = _task_step(task, meta), _TRACE_BATCH_SIZES[0]
+    workload = trace_step(model, step, name=task.name, source=task.source, meta=meta)
+    module = _copy_module(model, meta)
     with MetaShapeCache():
-        meta_model = copy_to_meta(model)
-        workload = _with_update(workload, meta_model, lambda _: task.build_optimizer(meta_model), OpCostCache())
-    blocks, _ = pipeline_blocks(task, model)
-    tp_pairs, sequence_blocks = task_tp_analysis(task, model)
+        blocks = chain or trace_blocks(module, lambda: step(module, samples), samples)
+        tp_pairs, sequence_blocks = analyze_tensor_parallelism(module, lambda: step(module, samples))
+        workload = _with_update(workload, module, lambda _: task.build_optimizer(module), OpCostCache())
     return replace(workload, blocks=blocks, tp_pairs=tp_pairs, sequence_blocks=sequence_blocks)
+
+
+def _copy_module(module: nn.Module, meta: bool) -> nn.Module:
+    return copy_to_meta(module) if meta else copy.deepcopy(module)
+
+
+def _task_step(task: Task, meta: bool) -> StepFn:
+    """Return a function that computes the task's loss at either of the traced batch sizes."""
+    small, large = _TRACE_BATCH_SIZES
+    example = task.example_batch(small)
+    if example.split_fn is None and all(shape[:1] == (example.num_samples,) for shape in example.shapes):
+        # Repeating the same samples keeps padding and expert routing equal at both sizes.
+        batches = {size: _repeat_samples(example, size) for size in _TRACE_BATCH_SIZES}
+    else:
+        batches = {small: example, large: task.example_batch(large)}
+
+    def step(module: nn.Module, samples: int) -> Tensor:
+        batch = batches[samples]
+        if meta:  # allocated inside the step, so that it counts as the step's memory
+            batch = batch.map(lambda tensor: torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
+        return task.compute_loss(module, batch).mean
+
+    return step
+
+
+def _repeat_samples(batch: Batch, num_samples: int) -> Batch:
+    indices = torch.arange(num_samples) % batch.num_samples
+    return Batch(batch.map(lambda tensor: tensor[indices]).data, num_samples)
 
 
 def module_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[Block, ...]:
@@ -443,7 +495,14 @@ def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
         model: The task's model. Only a meta copy is run.
     """
     example = task.example_batch(_TRACE_BATCH_SIZES[0])
-    return sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
+    if not example.is_pair:
+        return ()
+    try:
+        return sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
+    except TaskError:
+        raise
+    except Exception:  # the model needs other arguments, or real tensors
+        return ()
 
 
 def pipeline_blocks(task: Task, model: nn.Module) -> tuple[tuple[Block, ...], bool]:

@@ -121,8 +121,7 @@ def check_same_weights(model: nn.Module, ctx: Context) -> None:
             f"worker(s) {', '.join(map(str, mismatched_workers))} start "
             "from different weights than worker 0, so averaging "
             "them makes no sense.\n"
-            "  make the task's model(seed) depend on the seed only: draw its weights inside "
-            "torch.random.fork_rng() after torch.manual_seed(seed)"
+            "  make the task's model depend on the seed only: draw its weights from the global random generators"
         )
 
 

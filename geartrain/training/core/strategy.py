@@ -223,11 +223,12 @@ class Strategy(ABC):
 
     @property
     def profiling_steps(self) -> int:
-        """The number of initial steps in which the strategy takes measurements.
+        """The number of initial steps in which the strategy takes measurements or has not reached steady state.
 
-        These steps are not representative, so timing-only runs exclude them from averages.
+        These steps are not representative, so timing-only runs exclude them from averages. Without an analytical
+        model, the default is the first cycle of a periodic strategy, in which staggered transfers are still starting.
         """
-        return 0
+        return 0 if self.has_analytical_model or self.cycle_steps == 1 else self.cycle_steps
 
     @property
     def has_analytical_model(self) -> bool:

@@ -37,6 +37,11 @@ class StepResult:
     values: Mapping[str, float] = field(default_factory=dict)
     items: float | None = None
 
+    @property
+    def loss_weight(self) -> float:
+        """The weight of `loss` in the mean over all workers."""
+        return self.samples if self.items is None else self.items
+
 
 class Worker(ABC):
     """Base class for running a strategy on a training rank. Create all state in the constructor.

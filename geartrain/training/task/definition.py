@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -154,6 +154,8 @@ class Task(Cloudpickled):
         with fork_rng(seed):
             model = _check_result("model", self._require("model", self._parts.model)(), nn.Module)
         _check_is_new(model)
+        if any(isinstance(parameter, nn.UninitializedParameter) for parameter in model.parameters()):
+            raise TaskError("model returned lazy modules; run one batch through the model before returning it")
         if not model.training:  # as from_pretrained returns it; otherwise the submodules keep their modes
             model.train()
         return model
@@ -197,17 +199,21 @@ class Task(Cloudpickled):
         if self._parts.eval_data is None or (device := next(model.parameters()).device).type == "meta":
             return {}
         sums, counts = defaultdict[str, float](float), defaultdict[str, float](float)
-        for batch in self._parts.eval_data.in_order(self._parts.eval_batch_size):
-            with self.autocast_context(device):
-                means = self._evaluate_batch(model, batch.to(device))
-            for name, (mean, count) in means.items():
+        for batch in self.eval_batches():
+            for name, (mean, count) in self.evaluate_batch(model, batch.to(device)).items():
                 sums[name] += mean * count if count else 0.0
                 counts[name] += count
         return {name: total / counts[name] for name, total in sums.items() if counts[name]}
 
-    def _evaluate_batch(self, model: nn.Module, batch: Batch) -> dict[str, tuple[float, float]]:
+    def eval_batches(self) -> Iterator[Batch]:
+        """Yield the batches of `eval_data`, if any."""
+        if self._parts.eval_data is not None:
+            yield from self._parts.eval_data.in_order(self._parts.eval_batch_size)
+
+    def evaluate_batch(self, model: nn.Module, batch: Batch) -> dict[str, tuple[float, float]]:
         """Return each metric's mean over `batch` and the number of items that it averages."""
-        metrics = self._parts.metrics(model, _fresh_containers(batch)) if self._parts.metrics else {}
+        with self.autocast_context(next(model.parameters()).device):
+            metrics = self._parts.metrics(model, _fresh_containers(batch)) if self._parts.metrics else {}
         try:
             pairs = {k: v if isinstance(v, tuple) else (v, batch.num_samples) for k, v in metrics.items()}
             means = {name: (float(mean), float(count)) for name, (mean, count) in pairs.items()}

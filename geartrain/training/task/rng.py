@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,7 +24,10 @@ def seed_rng(seed: int) -> None:
 @contextmanager
 def fork_rng(seed: int | None = None) -> Iterator[None]:
     """Restore the global generators on exit. If `seed` is given, seed them on entry."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()
+    python_state = random.getstate()
+    numpy_state: Any = np.random.get_state(legacy=False)
+    if "key" in numpy_state["state"]:  # NumPy restores a list many times faster than an array
+        numpy_state["state"]["key"] = numpy_state["state"]["key"].tolist()
     with torch.random.fork_rng(devices=_cuda_devices()):
         try:
             if seed is not None:

@@ -1,0 +1,32 @@
+"""The environment in which a worker runs the training steps of a task."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from geartrain.common.seeding import derive_seed
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.sync_batch_norm import SyncBatchNormMode
+from geartrain.training.task.definition import Task
+from geartrain.training.task.rng import seed_rng
+
+
+class StepScope:
+    """Seeds each step, and synchronizes batch norm if the task asks for it. Create it on all workers together.
+
+    The random numbers of a step depend only on the run's seed, `Strategy.rng_stream` and the step number. So they stay
+    correct after resuming with another layout, where saved generator states would not.
+    """
+
+    def __init__(self, ctx: Context, strategy: Strategy, task: Task) -> None:
+        self._seed = ctx.seed
+        self._stream = None if ctx.meta else strategy.rng_stream(ctx.rank, ctx.num_workers)
+        self._mode = SyncBatchNormMode(ctx, strategy) if task.sync_batch_norm else nullcontext()
+
+    def __call__(self, step: int) -> AbstractContextManager[Any]:
+        """Seed the global generators for `step`, and return the context in which to call `Worker.step`."""
+        if self._stream is not None:
+            seed_rng(derive_seed(self._seed, self._stream, f"step {step}"))
+        return self._mode

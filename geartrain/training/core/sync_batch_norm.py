@@ -1,0 +1,95 @@
+"""Batch normalization with statistics over all data-parallel ranks, on any device.
+
+`torch.nn.SyncBatchNorm` runs only on accelerators, and converting a model drops the behavior of batch norm subclasses.
+Intercepting `F.batch_norm` instead leaves the model and its state dict as they are.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+
+from geartrain.common.errors import StrategyError
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy
+
+
+def check_sync_batch_norm(strategy: Strategy) -> None:
+    """Raise `StrategyError` unless all replicas run the same forward passes together, on the same weights."""
+    requirements = strategy.requirements
+    if strategy.effect not in ("exact", "lossy") or requirements.modules or requirements.closure:
+        raise StrategyError(
+            f"sync_batch_norm needs replicas that run every forward pass together, and those of {strategy.name} do "
+            "not.\n  leave out sync_batch_norm, or use ddp or fsdp"
+        )
+
+
+class SyncBatchNormMode(TorchFunctionMode):
+    """Context in which batch norm in training mode all-reduces its statistics. Create it on all workers together."""
+
+    def __init__(self, ctx: Context, strategy: Strategy) -> None:
+        super().__init__()
+        replicas = defaultdict[int, list[int]](list)
+        for rank in range(ctx.num_workers):
+            replicas[strategy.data_shard(rank, ctx.num_workers)[0]].append(rank)
+        self._group: dist.ProcessGroup | None = None
+        for peers in zip(*replicas.values(), strict=True) if len(replicas) > 1 else ():
+            group = ctx.workers if len(peers) == ctx.num_workers else ctx.group(sorted(peers))
+            if ctx.rank in peers:
+                self._group = group
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is F.batch_norm and kwargs["training"] and self._group is not None:
+            return self._batch_norm(*args, **kwargs)
+        return func(*args, **(kwargs or {}))
+
+    def _batch_norm(
+        self,
+        inputs: Tensor,
+        running_mean: Tensor | None,
+        running_var: Tensor | None,
+        *,
+        weight: Tensor | None,
+        bias: Tensor | None,
+        training: bool,
+        momentum: float,
+        eps: float,
+    ) -> Tensor:
+        values = inputs.movedim(1, -1).to(torch.promote_types(inputs.dtype, torch.float32))
+        mean, variance, count = (moment.to(values.dtype) for moment in self._global_moments(values.flatten(0, -2)))
+        if running_mean is not None and running_var is not None:
+            with torch.no_grad():
+                running_mean.lerp_(mean.to(running_mean.dtype), momentum)
+                running_var.lerp_((variance * count / (count - 1)).to(running_var.dtype), momentum)
+        outputs = (values - mean) * (variance + eps).rsqrt()
+        outputs = outputs if weight is None else outputs * weight
+        outputs = outputs if bias is None else outputs + bias
+        return outputs.movedim(-1, 1).to(inputs.dtype)
+
+    def _global_moments(self, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return each channel's mean, biased variance and count over all ranks' `(values, channels)` tensors."""
+        # In float64, because E[x^2] - E[x]^2 cancels.
+        variance, mean = (moment.double() for moment in torch.var_mean(rows, dim=0, correction=0))
+        local_sums = len(rows) * torch.stack([mean, variance + mean.square(), torch.ones_like(mean)])
+        total, squares, count = _SumOverRanks.apply(local_sums, self._group)  # type: ignore[no-untyped-call]
+        return total / count, squares / count - (total / count).square(), count
+
+
+class _SumOverRanks(torch.autograd.Function):
+    """An all-reduce whose result affects every rank's loss, so that its gradient is all-reduced too."""
+
+    @staticmethod
+    def forward(ctx: Any, tensor: Tensor, group: dist.ProcessGroup) -> Tensor:
+        ctx.group, total = group, tensor.clone(memory_format=torch.contiguous_format)
+        dist.all_reduce(total, group=group)
+        return total
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
+        return _SumOverRanks.forward(ctx, grads[0], ctx.group), None

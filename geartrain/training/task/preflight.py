@@ -1,0 +1,118 @@
+"""A trial run of a task in the calling process, so that mistakes are reported before any worker starts."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from geartrain.common.errors import GeartrainError, TaskError
+from geartrain.common.usercode.stack_frames import as_user_error
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
+from geartrain.training.task.rng import fork_rng
+
+_MAX_TRIAL_PARAMETERS = 200_000_000  # a forward pass of a larger model takes too long on the CPU
+_TRIAL_SAMPLES = 2  # batch norm needs more than one
+_IGNORE_INDEX = -100
+
+UNCOUNTED_LABELS_NOTE = (
+    "the batches contain ignored labels (-100), but loss returns no item count, so the result depends on how a batch "
+    "is split; return (loss, number of labels that it averages)"
+)
+
+
+def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
+    """Call each function of a task once, and return warnings for the user.
+
+    The forward pass is skipped for large models, and where training uses CUDA, since the model may require it. Of a
+    subclass, only the loader is created.
+
+    Args:
+        batch: Global batch size.
+
+    Raises:
+        TaskError: If a function fails or returns the wrong kind of value. The message names the argument.
+    """
+    with fork_rng(seed):
+        with _attributed_to("train_data"):
+            batches = task.batches(0, 1, batch, seed)
+        if type(task) is not Task:
+            return ()
+        with _attributed_to("train_data or collate_fn"):
+            first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_SAMPLES))
+        with _attributed_to("model"):
+            model = _build_trial_model(task, seed)
+        if model is None:
+            return ()
+        _check_optimizer(task, model)
+        if torch.cuda.is_available() or _is_large(model):
+            return ()
+        counts_items = _check_forward(task, model, example)
+    return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_uneven_labels(first_batch) else ()
+
+
+@contextmanager
+def _attributed_to(argument: str) -> Iterator[None]:
+    try:
+        yield
+    except GeartrainError:
+        raise
+    except Exception as error:
+        reason = as_user_error(error) or f"{type(error).__name__}: {error}"
+        raise TaskError(f"the task's {argument} failed: {reason}") from error
+
+
+def _is_large(model: nn.Module) -> bool:
+    return sum(parameter.numel() for parameter in model.parameters()) > _MAX_TRIAL_PARAMETERS
+
+
+def _build_trial_model(task: Task, seed: int) -> nn.Module | None:
+    """Return the task's model, or None if a build on the meta device shows that it is large."""
+    try:
+        with torch.device("meta"):
+            if _is_large(task.build_model(seed)):
+                return None
+    except Exception:  # an error unrelated to meta tensors is raised again below
+        pass
+    return task.build_model(seed)
+
+
+def _check_optimizer(task: Task, model: nn.Module) -> None:
+    parameters = set(model.parameters())
+    if not any(parameter.requires_grad for parameter in parameters):
+        raise TaskError("model returned a module without trainable parameters; set requires_grad on at least one")
+    with _attributed_to("optimizer"):
+        optimizer = task.build_optimizer(model)
+    if not all(parameters.issuperset(group["params"]) for group in optimizer.param_groups):
+        raise TaskError("optimizer holds tensors that are not parameters of the model it was given; use its argument")
+    with _attributed_to("lr_scheduler"):
+        scheduler = task.build_scheduler(optimizer)
+    if scheduler is not None and scheduler.optimizer is not optimizer:
+        raise TaskError("lr_scheduler schedules another optimizer than the one it was given; use its argument")
+
+
+def _check_forward(task: Task, model: nn.Module, example: Batch) -> bool:
+    """Compute the loss and the metrics once, and return whether the loss counts its items."""
+    with _attributed_to("loss"), torch.enable_grad():
+        loss = task.compute_loss(model, example)
+        if loss.mean.requires_grad:
+            loss.mean.backward()
+    if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
+        raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
+    with _attributed_to("eval_data or metrics"), torch.no_grad():
+        for batch in itertools.islice(task.eval_batches(), 1):
+            task.evaluate_batch(model.eval(), batch)
+    return loss.items is not None
+
+
+def _has_uneven_labels(batch: Batch) -> bool:
+    """Return whether the samples have different numbers of labels that cross entropy ignores."""
+    return any(
+        len((tensor == _IGNORE_INDEX).reshape(len(tensor), -1).sum(1).unique()) > 1
+        for tensor in batch.tensors()
+        if tensor.dtype == torch.long and tensor.layout == torch.strided and tensor.dim() and tensor.numel()
+    )

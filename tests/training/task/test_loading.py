@@ -1,0 +1,86 @@
+"""Tests of datasets, collation and the splitting of pytree batches."""
+
+import random
+from collections import UserDict
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from geartrain.common.errors import TaskError
+from geartrain.training.task.batch import Batch
+from tests.training.task.parts import make_task
+
+
+class Augmented:
+    def __len__(self):
+        return 14
+
+    def __getitem__(self, index):
+        return index + (torch.rand(()).item() + random.random() + np.random.rand()) / 3
+
+
+class ShuffledStream(IterableDataset):
+    """Shuffles with the global generator and with one whose state outlives an epoch."""
+
+    def __init__(self):
+        self.rng = random.Random(0)
+
+    def __iter__(self):
+        yield from self.rng.sample(torch.randperm(14).tolist(), 14)
+
+
+def take(batches, count, size=None):
+    return [batches.take(size).data.tolist() for _ in range(count)]
+
+
+@pytest.mark.parametrize("size", [None, 3])
+@pytest.mark.parametrize("dataset", [Augmented, ShuffledStream])
+def test_random_data_resumes_exactly(dataset, size):
+    task = make_task(train_data=dataset())
+    original, resumed = (task.batches(1, 2, 4, seed=0) for _ in range(2))
+    first = take(original, 5, size)
+    resumed.load_state_dict(original.state_dict())
+    assert take(original, 5, size) == take(resumed, 5, size) != first
+    assert take(task.batches(1, 2, 4, seed=1), 5, size) != first
+
+
+@pytest.mark.parametrize("size", [None, 2])
+def test_workers_read_disjoint_samples_of_a_stream(size):
+    task = make_task(train_data=ShuffledStream())
+    assert len(np.unique([take(task.batches(rank, 2, 4, 0), 3, size) for rank in range(2)])) == 12
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("streaming", [False, True])
+def test_hugging_face_dataset_matches_dataloader(streaming):
+    dataset = pytest.importorskip("datasets").Dataset.from_dict({"x": list(range(9)), "text": list("abcdefghi")})
+    dataset = (dataset.to_iterable_dataset() if streaming else dataset).with_format("torch")
+    batches = make_task(train_data=dataset, shuffle=False).batches(1, 2, 4, 0)
+    for expected in 2 * list(DataLoader(dataset, batch_size=4, drop_last=True)):
+        data = batches.take().data
+        assert torch.equal(data["x"], expected["x"][2:]) and data["text"] == expected["text"][2:]
+
+
+def test_nested_batch_is_split_by_sample():
+    @dataclass(frozen=True)
+    class Sample:
+        tokens: UserDict
+        names: list
+        scale: float
+
+    batch = Batch([Sample(UserDict(ids=torch.arange(3)), list("abc"), 0.5), None], 3, 0.75)
+    first, last = batch.split(2)
+    assert (first.weight, last.weight, first.shapes, batch.shapes) == (0.5, 0.25, ((2,),), ((3,),))
+    assert last.data == [Sample(UserDict(ids=torch.tensor([2])), ["c"], 0.5), None]
+    assert batch.to("meta").data[0].tokens["ids"].is_meta
+
+
+def test_split_batch_makes_shards_and_microbatches():
+    graph = {"train_data": range(8), "shuffle": False, "collate_fn": lambda nodes: (torch.eye(8).to_sparse(), nodes)}
+    with pytest.raises(TaskError, match="split_batch"):
+        make_task(**graph).example_batch(8).split(2)
+    task = make_task(**graph, split_batch=lambda batch, start, stop: (batch[0], batch[1][::-1][start:stop]))
+    assert [part.data[1] for part in task.batches(1, 2, 8, 0).take().split(2)] == [[0, 1], [2, 3]]
