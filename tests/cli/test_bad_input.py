@@ -114,7 +114,7 @@ def fails(self, *args, **kwargs):
 """
 
 
-@pytest.mark.parametrize("method", ["model", "batches", "optimizer", "loss", "__post_init__"])
+@pytest.mark.parametrize("method", ["build_model", "batches", "build_optimizer", "batch_loss", "__post_init__"])
 def test_task_setup_error_reports_source_line(method, capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    {method} = fails\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine")

@@ -51,7 +51,7 @@ def test_exit_during_task_import_is_reported(leave, workdir, capsys):
 def test_exit_during_grid_setup_is_reported(leave, workdir, capsys):
     code, _, err = compare(workdir, capsys, in_model=leave)
     assert code == 2
-    assert "ended by an exit with status 0" in err and f"own.py:9 in model: {leave}" in err
+    assert "ended by an exit with status 0" in err and f"own.py:9 in build_model: {leave}" in err
 
 
 @pytest.mark.parametrize("leave", ["sys.exit()", "os._exit(0)"])

@@ -14,6 +14,7 @@ from geartrain.common.plugins import PluginRegistry
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.spec_string import parse_int, parse_key_values
 from geartrain.common.usercode.loader import import_user_file
+from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.models import WORKLOADS, get_workload
 from geartrain.models.tasks.characters import Characters
 from geartrain.models.tasks.digits import Digits
@@ -112,8 +113,5 @@ def _call_task_factory(factory: Callable[[], object], subject: str) -> object:
         inspect.signature(factory).bind()
     except (TypeError, ValueError) as error:
         raise TaskError(f"{subject} cannot be called without arguments: {error}") from error
-    try:
-        with fork_rng(0):
-            return factory()
-    except Exception as error:
-        raise TaskError(f"{subject} failed: {type(error).__name__}: {error}") from error
+    with fork_rng(0), report_user_errors():
+        return factory()

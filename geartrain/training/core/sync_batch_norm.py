@@ -70,7 +70,7 @@ class SyncBatchNormMode(TorchFunctionMode):
         outputs = (values - mean) * (variance + eps).rsqrt()
         outputs = outputs if weight is None else outputs * weight
         outputs = outputs if bias is None else outputs + bias
-        return outputs.movedim(-1, 1).to(inputs.dtype)
+        return torch.empty_like(inputs).copy_(outputs.movedim(-1, 1))  # not a view, which FSDP hooks cannot handle
 
     def _global_moments(self, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return each channel's mean, biased variance and count over all ranks' `(values, channels)` tensors."""

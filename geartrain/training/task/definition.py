@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import reprlib
 import weakref
 from collections import defaultdict
@@ -30,6 +31,14 @@ _T = TypeVar("_T")
 
 LossOutput = Tensor | tuple[Tensor, Tensor | float]
 """A mean loss, or a mean loss and the number of items that it averages."""
+
+_METHODS_BY_ARGUMENT = {
+    "model": "build_model",
+    "optimizer": "build_optimizer",
+    "lr_scheduler": "build_scheduler",
+    "loss": "batch_loss",
+    "metrics": "evaluate",
+}
 
 _BUILT_MODULES: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
 """The live modules that tasks have built, by id."""
@@ -145,6 +154,15 @@ class Task(Cloudpickled):
             static_graph=static_graph or self.static_graph,
             lower_is_better=self.lower_is_better | set(lower_is_better),
         )
+
+    def __init_subclass__(cls) -> None:
+        """Reject methods named like the constructor's arguments if nothing can pass them on."""
+        members = vars(cls)
+        for argument, method in _METHODS_BY_ARGUMENT.items():
+            if inspect.isfunction(members.get(argument)) and not members.keys() & {"__init__", "__post_init__", method}:
+                raise TaskError(
+                    f"{cls.__name__}.{argument} would never be called; use Task({argument}=...), or override {method}"
+                )
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(name={self.name!r})"

@@ -29,7 +29,7 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
     """Call each function of a task once, and return warnings for the user.
 
     The forward pass is skipped for large models, and where training uses CUDA, since the model may require it. Of a
-    subclass, only the loader is created.
+    built-in task, only the loader is created.
 
     Args:
         batch: Global batch size.
@@ -40,7 +40,7 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
     with fork_rng(seed):
         with _attributed_to("train_data"):
             batches = task.batches(0, 1, batch, seed)
-        if type(task) is not Task:
+        if type(task) is not Task and type(task).__module__.startswith("geartrain."):
             return ()
         with _attributed_to("train_data or collate_fn"):
             first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_SAMPLES))

@@ -19,7 +19,7 @@ def tumours(workdir):
     """Write the page's Python example to tumours.py and load its task."""
     (block,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (workdir / "tumours.py").write_text(block)
-    return get_task("tumours.py:Tumours")
+    return get_task("tumours.py:task")
 
 
 def test_the_example_learns(tumours):
