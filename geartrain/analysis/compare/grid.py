@@ -18,6 +18,7 @@ from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.trace.means import WARMUP_STEPS
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy, check_batch_size, check_supports_meta
+from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
 
@@ -157,6 +158,8 @@ class Grid:
             check_ranks(cell.placement().num_ranks, simulated=self.engine_name == "simulated")
             if self.meta:
                 check_supports_meta(cell.strategy)
+            elif self.task.sync_batch_norm:
+                check_sync_batch_norm(cell.strategy)
 
     def _check_numbers(self) -> None:
         check_int_range("--steps", self.steps)
