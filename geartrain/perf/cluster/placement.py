@@ -7,13 +7,16 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
+import numpy as np
+from numpy.typing import NDArray
+
 from geartrain.common.errors import PlacementError
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.measured import CollectiveCurve
 from geartrain.perf.cluster.overrides import Straggler
 from geartrain.perf.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevel
-from geartrain.perf.cluster.topology import SWITCH, Link, Route, build_topology
+from geartrain.perf.cluster.topology import SWITCH, Link, Route, build_topology, switched_routes
 
 
 @dataclass(frozen=True)
@@ -194,6 +197,24 @@ class Placement:
             route = self._routes[src, dst] = self._topology.route(*self._slots[src], *self._slots[dst])
         return route
 
+    def route_links(self, sources: NDArray[np.int64], targets: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the link indices of many routes, shaped `(routes, 4)`: first link, two more or -1, last link or -1."""
+        topology = self.cluster.topology
+        if not (isinstance(topology, Matrix) or topology.intra_node_pair_bandwidth or self.services):
+            devices = np.array([group.devices_per_node for group in self._groups])
+            return switched_routes(topology, devices, self._slot_array[sources], self._slot_array[targets])
+        routes = (self.route(*pair).links for pair in zip(sources.tolist(), targets.tolist(), strict=True))
+        return np.array([(*links[:1], *[-1] * (4 - len(links)), *links[1:]) for links in routes], dtype=np.int64)
+
+    @cached_property
+    def _slot_array(self) -> NDArray[np.int64]:
+        return np.array(self._slots, dtype=np.int64)
+
+    @cached_property
+    def link_table(self) -> NDArray[np.float64]:
+        """The capacity, latency and message overhead of each link as three rows, with zeros at index -1."""
+        return np.array([*((link.capacity, link.latency, link.message_overhead) for link in self.links), (0, 0, 0)]).T
+
     def bandwidth(self, src: int, dst: int) -> float:
         """Return the uncontended payload bytes per second between two ranks; infinite within a device."""
         return self._topology.bandwidth(self.route(src, dst))
@@ -212,7 +233,7 @@ class Placement:
             routes = (self.route(rank, group[index - offset]) for index, rank in enumerate(group) for offset in offsets)
             users.update({link for route in routes for link in route.links})
         part = copy.copy(self)
-        for cached in ("distinct_ranks", "homogeneous"):
+        for cached in ("distinct_ranks", "homogeneous", "link_table", "_slot_array"):
             vars(part).pop(cached, None)
         part.num_workers = part.num_ranks = len(ranks)
         part.services, part.cache, part._routes = (), {}, {}

@@ -13,6 +13,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 
+import numpy as np
+from numpy.typing import NDArray
+
 from geartrain.common.errors import ClusterError, PlacementError
 from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, Star, Switched, TwoLevel
 
@@ -118,6 +121,33 @@ def build_topology(cluster: Cluster, num_nodes: int) -> Topology:
     return Topology(num_nodes, tuple(links), find_any, {link.name: index for index, link in enumerate(links)})
 
 
+def switched_routes(
+    topology: Star | TwoLevel, devices: NDArray[np.int64], sources: NDArray[np.int64], targets: NDArray[np.int64]
+) -> NDArray[np.int64]:
+    """Return the links of many routes at once, from the order in which `build_topology` creates the links.
+
+    Args:
+        topology: Topology without per-pair links inside nodes.
+        devices: Number of devices of each node.
+        sources, targets: `(node, device)` of the distinct ends of each route, shaped `(routes, 2)`.
+
+    Returns:
+        Link indices of shape `(routes, 4)`. The middle two are -1 unless a route crosses the core.
+    """
+    ports = devices if topology.link_per == "device" else np.full_like(devices, topology.nics or 1)
+    per_leaf = (topology.nodes_per_switch if isinstance(topology, TwoLevel) else None) or len(devices)
+    leaves, inner = math.ceil(len(devices) / per_leaf), np.where(devices > 1, devices, 0)
+    first_port, first_leaf = ports.cumsum() - ports, ports.sum()
+    first_inner = first_leaf + (leaves if leaves > 1 else 0) + inner.cumsum() - inner
+    local, crosses = sources[:, 0] == targets[:, 0], sources[:, 0] // per_leaf != targets[:, 0] // per_leaf
+    links = np.empty((len(sources), 4), dtype=np.int64)
+    for down, (node, device) in enumerate((sources.T, targets.T)):
+        port = first_port[node] + device * ports[node] // devices[node]
+        links[:, 3 * down] = 2 * np.where(local, first_inner[node] + device, port) + down
+        links[:, 1 + down] = np.where(crosses, 2 * (first_leaf + node // per_leaf) + down, -1)
+    return links
+
+
 _RouteFinder = Callable[[int, int, int, int], tuple[str, ...]]
 
 
@@ -150,6 +180,7 @@ def _build_switched(
     per_device, num_nics = topology.link_per == "device", topology.nics or 1
     directions = _node_link_properties(cluster, topology.link, len(names))
 
+    @cache
     def ports(node: int) -> list[str]:
         if not per_device and num_nics == 1:
             return [names[node]]

@@ -97,13 +97,15 @@ def _split_evenly(numels: int | IntArray, count: int) -> IntArray:
 
 def _double_tree(nodes: RanksByNode, root: int) -> ChannelPattern:
     num_channels, trees = _num_channels(nodes), _two_trees(len(nodes))
-    edges: list[tuple[int, int, int]] = []  # (child, parent, index into the shards followed by their halves)
-    for i in range(num_channels):
-        edges += [(rank, node[i], i) for node in nodes for rank in node if rank != node[i]]
-        for half, tree in enumerate(trees):
-            tree_edges = [(nodes[child][i], nodes[parent][i]) for child, parent in tree.items()]
-            edges += [(*way, num_channels + 2 * i + half) for way in tree_edges]
-    children, parents, part = np.array(edges, dtype=np.int64).T
+    ranks, leaders = np.concatenate(nodes), np.array([node[:num_channels] for node in nodes]).T
+    node_sizes, tree_edges = list(map(len, nodes)), [np.array([[*tree], [*tree.values()]], dtype=int) for tree in trees]
+    edges = []  # rows: child, parent, index into the shards followed by their halves
+    for i, leader in enumerate(leaders):
+        within_nodes = np.stack([ranks, leader.repeat(node_sizes), np.full_like(ranks, i)])
+        edges.append(within_nodes[:, within_nodes[0] != within_nodes[1]])
+        for half, ends in enumerate(tree_edges):
+            edges.append(np.vstack([leader[ends], np.full(ends.shape[1], num_channels + 2 * i + half)]))
+    children, parents, part = np.hstack(edges).astype(np.int64)
 
     def numels(numel: int) -> IntArray:
         shards = _split_evenly(numel, num_channels)

@@ -163,10 +163,11 @@ def _place_channels(
     routed: _RoutedChannels = placement.cache[cache_key]
     pattern, library = routed.pattern, placement.cluster.collectives
     sizes = pattern.numels(nbytes // element_size) * element_size
-    carried = np.bincount(routed.links, sizes[routed.messages], minlength=len(placement.links))
-    loads = {int(link): int(carried[link]) for link in np.flatnonzero(carried)}
+    carried = np.bincount(routed.links, sizes[routed.messages])
+    used = np.flatnonzero(carried)
+    loads = dict(zip(used.tolist(), carried[used].astype(np.int64).tolist(), strict=True))
     sent = np.bincount(pattern.sources, sizes, minlength=len(ranks)).astype(np.int64).tolist()
-    busy = _busiest_link_seconds(placement, loads)
+    busy = float((carried[used] / placement.link_table[0, used]).max(initial=0.0))
     steps = (
         (pattern.intra_node_hops + pattern.inter_node_hops) * (library.step_overhead or 0.0)
         if algorithm == "rings" and pattern.inter_node_hops
@@ -200,22 +201,21 @@ class _RoutedChannels:
 
     @classmethod
     def from_pattern(cls, placement: Placement, ranks: Sequence[int], pattern: ChannelPattern) -> _RoutedChannels:
-        routes = [
-            placement.route(ranks[source], ranks[target])
-            for source, target in zip(pattern.sources.tolist(), pattern.targets.tolist(), strict=True)
-        ]
+        sources, targets = np.take(ranks, pattern.sources), np.take(ranks, pattern.targets)
+        links, (_, latencies, overheads) = placement.route_links(sources, targets), placement.link_table
+        delays = latencies[links].sum(axis=1) + overheads[links[:, 0]] + overheads[links[:, -1]]
         nodes = np.array([placement.node(rank) for rank in ranks])
-        inter_node = (nodes[pattern.sources] != nodes[pattern.targets]).tolist()
+        inter_node = nodes[pattern.sources] != nodes[pattern.targets]
         delay, send_overhead = [0.0, 0.0], [0.0, 0.0]
-        for route, crosses_nodes in zip(routes, inter_node, strict=True):
-            delay[crosses_nodes], send_overhead[crosses_nodes] = (
-                max(delay[crosses_nodes], route.delay),
-                max(send_overhead[crosses_nodes], route.send_overhead),
-            )
+        for crosses_nodes in (False, True):
+            if (chosen := np.flatnonzero(inter_node == crosses_nodes)).size:
+                slowest = chosen[delays[chosen].argmax()]
+                delay[crosses_nodes] = placement.route(int(sources[slowest]), int(targets[slowest])).delay
+                send_overhead[crosses_nodes] = float(overheads[links[chosen, 0]].max())
         return cls(
             pattern,
-            np.array([link for route in routes for link in route.links], dtype=np.int64),
-            np.repeat(np.arange(len(routes)), [len(route.links) for route in routes]),
+            links[links >= 0],
+            np.nonzero(links >= 0)[0],
             tuple((np.bincount(pattern.sources, minlength=len(ranks)) * pattern.repeats).tolist()),
             pattern.intra_node_hops * delay[False] + pattern.inter_node_hops * delay[True],
             send_overhead[pattern.inter_node_hops > 0],
