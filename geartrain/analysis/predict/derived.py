@@ -21,8 +21,9 @@ def mfu(spec: RunSpec, placement: Placement, step_time: float) -> float | None:
 
     model_flop * batch / (sum of the workers' peak FLOP/s for the workload's dtype * step_time)
     """
+    dtype = spec.executed_workload.dtype
     try:
-        peak = sum(placement.device(rank).flops_of(spec.workload.dtype) for rank in range(placement.num_workers))
+        peak = sum(placement.device(rank).flops_of(dtype) for rank in range(placement.num_workers))
     except UnknownNameError:
         return None
     return spec.workload.model_flop * spec.batch / (peak * step_time) if step_time else None

@@ -9,6 +9,7 @@ from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import with_param_dtype
 from geartrain.training.core.strategy import Strategy, check_batch_size
 
 
@@ -31,6 +32,11 @@ class RunSpec:
     ranks: int
     batch: int
     compute_model: ComputeModel = ROOFLINE
+
+    @property
+    def executed_workload(self) -> Workload:
+        """The workload in the dtype that the strategy computes in, on which MFU and efficiency are based."""
+        return with_param_dtype(self.workload, getattr(self.strategy, "param_dtype", None))
 
     @property
     def services(self) -> tuple[ServicePlacement, ...]:

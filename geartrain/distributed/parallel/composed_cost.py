@@ -13,8 +13,7 @@ from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.graph.framework import select_framework
-from geartrain.perf.graph.local_model import LocalModel
+from geartrain.perf.graph.local_model import LocalModel, divide_workload
 from geartrain.perf.layout import ParallelLayout
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
@@ -69,7 +68,7 @@ def composed_cost(
 ) -> Cost:
     """Return the mean step cost of a layout whose "dp_replicate" axis runs `replicate`; see `layout_cost`."""
     inner = layout_cost(workload, layout, placement, batch, compute_model, framework, REPLICATE_AXES)
-    model = LocalModel(workload, layout, select_framework(framework, workload), REPLICATE_AXES)
+    model = divide_workload(workload, layout, framework, REPLICATE_AXES)
     sent, outers, all_groups = list(inner.sent), list[Cost](), layout.groups(REPLICATE_AXES)
     for stage in range(layout.pp):
         groups = layout.groups(REPLICATE_AXES, stage)

@@ -309,6 +309,7 @@ def _fit_layer(
         forward_fixed_bytes=forward_fixed_bytes,
         backward_fixed_bytes=backward_fixed_bytes,
         activation=kernels.fit_line(small.activation, large.activation)[1],
+        fixed_activation=kernels.fit_line(small.activation, large.activation)[0],
         num_kernels=small.forward.kernels,
         num_backward_kernels=small.backward.kernels,
         forward_kernels=kernels.build(small.forward.op_costs, large.forward.op_costs),

@@ -63,11 +63,11 @@ def split_global_batch(
         speeds: Speed of each node, or None to split evenly.
         shard: Function that assigns workers to data shards.
     """
-    assignments = [shard(rank, len(nodes)) for rank in range(len(nodes))]
-    num_shards = assignments[0][1]
+    _, num_shards = shard(0, len(nodes))
     if speeds is None:
         return [even_split_size(batch, num_shards, index) for index in range(num_shards)]
     slowest = [math.inf] * num_shards
-    for node, (index, _) in zip(nodes, assignments, strict=True):
+    for rank, node in enumerate(nodes):
+        index, _ = shard(rank, len(nodes))
         slowest[index] = min(slowest[index], speeds[node])
     return split_proportionally(batch, slowest)

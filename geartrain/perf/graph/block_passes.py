@@ -25,7 +25,7 @@ from geartrain.perf.graph.structure import BlockTemplate, LayerRole, TracedLayer
 from geartrain.perf.layout import ActivationCheckpoint, Axes, BlockPlan
 from geartrain.perf.memory import peak_bytes_at
 from geartrain.perf.workload.spec import Layer, Workload
-from geartrain.perf.workload.transforms import input_bytes
+from geartrain.perf.workload.transforms import ELEMENT_SIZES, input_bytes
 
 _PAIR_STYLES: dict[LayerRole, ShardStyle] = {"columns": "columns", "between": "between", "rows": "rows"}
 _VOCAB_STYLES: dict[LayerRole, ShardStyle] = {"embedding": "weights", "head": "columns", "loss": "between"}
@@ -168,7 +168,7 @@ class _PassBuilder:
     def _local_layer(self, items: Sequence[TracedLayer], index: int) -> _LocalLayer:
         item, split = items[index], self._split
         checkpoint = "none" if item.layer.name.startswith("(") else split.plan.activation_checkpoint
-        saved = round(self._samples * item.layer.activation)
+        saved = round(item.layer.fixed_activation + self._samples * item.layer.activation)
         local = _LocalLayer(item.layer, "full" if item.recomputed else checkpoint, saved)
         if split.is_tensor_parallel(item):
             self._add_tensor_parallelism(local, item.role, items[index - 1].role if index else "other")
@@ -196,8 +196,10 @@ class _PassBuilder:
         if kernel is None or not (enters or role in ("rows", "embedding")):
             return
         numel = sample_numel(kernel.shapes[-3 if enters else -1])
-        gather = [self._collective("all_gather", axes, numel)] if sequence else []
-        reduce = [self._collective("reduce_scatter" if sequence else "all_reduce", axes, numel)]
+        # Under autocast, a linear layer's output is narrower than its input.
+        size = self._size if enters else ELEMENT_SIZES[kernel.dtypes[-1]]
+        gather = [self._collective("all_gather", axes, numel, size)] if sequence else []
+        reduce = [self._collective("reduce_scatter" if sequence else "all_reduce", axes, numel, size)]
         if not enters:
             local.after, local.backward = reduce, gather
             return
@@ -207,7 +209,9 @@ class _PassBuilder:
         if sequence and split.framework.regathers_sequence:
             local.saved, local.backward = local.saved // split.tp, [*gather, *reduce]
         if role == "head":  # the loss exchanges a normalizer and a target logit per token
-            local.after = [self._collective("all_gather", axes, 2 * split.tp * sample_numel(kernel.shapes[-1][:1]), 4)]
+            local.after = [
+                self._collective("all_gather", axes, 2 * split.tp * sample_numel(kernel.shapes[-1][:1]), max(4, size))
+            ]
 
     def _add_partial_gradient_sums(self, local: _LocalLayer, item: TracedLayer) -> None:
         """All-reduce the gradients of replicated parameters that were applied to sharded activations."""

@@ -13,8 +13,7 @@ from geartrain.perf.cluster.batch_split import even_split_size, split_proportion
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.graph.builder import StepGraph, build_step_graph
-from geartrain.perf.graph.framework import select_framework
-from geartrain.perf.graph.local_model import LocalModel
+from geartrain.perf.graph.local_model import LocalModel, divide_workload
 from geartrain.perf.graph.network import MeshNetwork
 from geartrain.perf.graph.scheduler import DeviceTimer, schedule
 from geartrain.perf.layout import Axes, ParallelLayout
@@ -47,7 +46,7 @@ def layout_cost(
     Raises:
         StrategyError: If the layout does not suit the workload or the batch.
     """
-    model = LocalModel(workload, layout, select_framework(framework, workload), unreduced)
+    model = divide_workload(workload, layout, framework, unreduced)
     _check_features(model)
     local_batches, network = _local_batches(layout, placement, batch), MeshNetwork(layout, placement)
     timers = _device_timers(placement, compute_model)

@@ -82,6 +82,7 @@ def shard_layer(layer: Layer, style: ShardStyle, degree: float, seq_len: int = 0
         with_kernels(layer, forward, backward) if forward or backward else layer,
         parameters=tuple(shard_parameter(parameter, style, degree) for parameter in layer.parameters),
         activation=layer.activation / (1 if style in ("columns", "weights") else degree),
+        fixed_activation=layer.fixed_activation * scale[0],
         forward_held=_scale(layer.forward_held, scale),
         backward_held=_scale(layer.backward_held, scale),
     )

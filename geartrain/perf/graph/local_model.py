@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import pairwise
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.block_passes import BlockSplit
-from geartrain.perf.graph.framework import FrameworkProfile
+from geartrain.perf.graph.framework import FrameworkProfile, select_framework
 from geartrain.perf.graph.fsdp_units import enclosing_module, padded_shard_numel, unit_modules
 from geartrain.perf.graph.kernel_sharding import shard_parameter
 from geartrain.perf.graph.structure import BlockTemplate, ModelBlock, analyze_structure
 from geartrain.perf.layout import Axes, BlockPlan, ParallelLayout, without
 from geartrain.perf.workload.spec import ParameterSpec, Workload
+from geartrain.perf.workload.transforms import with_param_dtype
 
 
 @dataclass(frozen=True, eq=False)
@@ -171,3 +172,10 @@ class LocalModel:
         )
         degrees = size(plan.tensor), size(plan.context), size(plan.expert)
         return BlockSplit(self.workload, template, plan, self.framework, *degrees, pipelined=self.layout.pp > 1)
+
+
+@lru_cache(maxsize=32)
+def divide_workload(workload: Workload, layout: ParallelLayout, framework: str, unreduced: Axes = ()) -> LocalModel:
+    """Return the workload under a layout's precision and plans, as the framework with this name runs it."""
+    workload = with_param_dtype(workload, layout.precision.param_dtype)
+    return LocalModel(workload, layout, select_framework(framework, workload), unreduced)

@@ -99,7 +99,8 @@ class ModelState:
     def _reduce_scalars(self, count: int) -> None:
         if axes := without(self._layout.axes, self._model.unreduced):
             stages = tuple(range(self._layout.pp)) if "pp" in axes else ()
-            self._out.nodes.append(MeshCollective("all_reduce", axes, 4 * count, 4, stages))
+            size = max(4, self._stored_size)
+            self._out.nodes.append(MeshCollective("all_reduce", axes, size * count, size, stages))
 
     def _update(self, numel: int, tensors: int) -> None:
         """Run the optimizer on the device."""

@@ -12,8 +12,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.graph.block_passes import BlockSplit, block_pass
-from geartrain.perf.graph.framework import select_framework
-from geartrain.perf.graph.local_model import LocalModel
+from geartrain.perf.graph.local_model import divide_workload
 from geartrain.perf.layout import ParallelLayout
 from geartrain.perf.workload.spec import Workload
 
@@ -59,7 +58,7 @@ def balanced_split_points(
     Raises:
         StrategyError: If the model has too few places where a single tensor passes between blocks.
     """
-    blocks, profile = workload.blocks, select_framework(framework, workload)
+    blocks, model = workload.blocks, divide_workload(workload, layout, framework)
     starts = [index for index in range(len(blocks)) if not index or blocks[index - 1].has_single_output]
     if num_chunks == 1:
         return ()
@@ -71,11 +70,13 @@ def balanced_split_points(
 
     @cache
     def seconds(split: BlockSplit) -> float:
-        if not profile.balances_embeddings and not any(item.role == "columns" for item in split.template.layers):
+        if not model.framework.balances_embeddings and not any(
+            item.role == "columns" for item in split.template.layers
+        ):
             return 0.0
         nodes = (*block_pass(split, 1, "F"), *block_pass(split, 1, "B"))
         return sum(compute_model.seconds(node, device) for node in nodes if isinstance(node, OpCost))
 
-    times = [seconds(split) for split in LocalModel(workload, layout, profile).splits]
+    times = [seconds(split) for split in model.splits]
     sizes = balance_chunks(np.add.reduceat(times, starts).tolist(), num_chunks)
     return tuple(blocks[starts[index]].modules[0] for index in accumulate(sizes[:-1]))

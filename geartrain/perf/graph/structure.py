@@ -99,14 +99,14 @@ def _signature(item: TracedLayer) -> Hashable:
     fixed = layer.forward_fixed_flop, layer.backward_fixed_flop, layer.forward_fixed_bytes, layer.backward_fixed_bytes
     shapes = tuple(parameter.shape for parameter in layer.parameters)
     held = tuple(slope for _, slope in layer.backward_held)
-    return item[1:], totals, fixed, layer.num_kernels, layer.num_backward_kernels, shapes, held
+    return item[1:], totals, fixed, layer.num_kernels, layer.num_backward_kernels, shapes, held, layer.fixed_activation
 
 
 def _plain_layers(workload: Workload) -> Iterator[TracedLayer]:
     """Undo the workload's checkpointing and weight casts, which depend on the layout, and make memory relative."""
     layers = [layer for layer in workload.layers if layer.name != UNUSED]
     segments = {end - layer.recomputed_layers: end for end, layer in enumerate(layers, 1) if layer.recomputed_layers}
-    start, saved = 0, 0.0
+    start, saved, fixed = 0, 0.0, 0.0
     while start < len(layers):
         segment, recomputed, rebuilt = layers[start : segments.get(start, start + 1)], start in segments, 0.0
         for layer in segment:
@@ -115,9 +115,10 @@ def _plain_layers(workload: Workload) -> Iterator[TracedLayer]:
             plain = replace(
                 _without_recomputation(layer, segment) if layer.recomputed_layers else layer,
                 activation=activation,
-                forward_held=_shift(layer.forward_held, 0.0, saved),
-                backward_held=_shift(layer.backward_held, 0.0, saved + rebuilt),
+                forward_held=_shift(layer.forward_held, fixed, saved),
+                backward_held=_shift(layer.backward_held, fixed + layer.fixed_activation, saved + rebuilt),
             )
+            fixed += layer.fixed_activation
             yield TracedLayer(_without_casts(plain) if workload.has_master_weights else plain, recomputed=recomputed)
         start, saved = start + len(segment), saved + sum(layer.activation for layer in segment)
 

@@ -112,6 +112,7 @@ class Layer:
         forward_fixed_flop, backward_fixed_flop: FLOPs independent of the batch size.
         forward_fixed_bytes, backward_fixed_bytes: Traffic independent of the batch size (the weights).
         activation: Bytes per sample saved for backward.
+        fixed_activation: Saved bytes that do not depend on the batch size, such as weights cast by autocast.
         num_kernels, num_backward_kernels: Number of kernel launches in forward and in backward.
         forward_kernels, backward_kernels: Those kernels in order; empty if only totals are known.
         recomputed_flop: Forward FLOPs per sample that backward recomputes; included in `backward_flop`.
@@ -133,6 +134,7 @@ class Layer:
     forward_fixed_bytes: float = 0.0
     backward_fixed_bytes: float = 0.0
     activation: float = 0.0
+    fixed_activation: float = 0.0
     num_kernels: int = 1
     num_backward_kernels: int = 2
     forward_kernels: tuple[Kernel, ...] = ()

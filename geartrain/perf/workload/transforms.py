@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import accumulate
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
@@ -21,7 +22,7 @@ CHECKPOINTING_MODES = ("none", "blocks", "all")
 
 _TORCH_NAMES = {"bf16": "bfloat16", "fp16": "float16"}
 _MATMUL_OPS = re.compile(r"\b(mm|addmm|bmm|baddbmm|_addmm_activation|convolution|convolution_backward)\b")
-_ELEMENT_SIZES = {"float64": 8, "int64": 8, "float32": 4, "int32": 4, "bfloat16": 2, "float16": 2}
+ELEMENT_SIZES = {"float64": 8, "int64": 8, "float32": 4, "int32": 4, "bfloat16": 2, "float16": 2}
 """Bytes per element. Unlisted dtypes (bool, int8) take one byte."""
 
 
@@ -52,6 +53,23 @@ def with_dtype(workload: Workload, dtype: str) -> Workload:
         case "bf16_mixed":
             return with_master_weights(_to_half_precision(workload, "bf16"))
     return _to_half_precision(workload, dtype)
+
+
+@lru_cache(maxsize=16)
+def with_param_dtype(workload: Workload, dtype: str | None) -> Workload:
+    """Return the workload as it runs if its parameters are cast to `dtype` for use. None changes nothing.
+
+    Raises:
+        ConfigurationError: If the workload already computes in a dtype of another size.
+    """
+    if dtype is None or workload.compute_element_size == (4 if dtype == "fp32" else 2):
+        return workload
+    if workload.dtype != "fp32":
+        raise ConfigurationError(
+            f"param_dtype={dtype} cannot be predicted for {workload.name}, which computes in {workload.dtype}; "
+            "leave out one of the two dtypes"
+        )
+    return with_master_weights(_to_half_precision(workload, dtype))
 
 
 def _matmul_to_tf32(kernel: Kernel) -> Kernel:
@@ -110,6 +128,7 @@ def _layer_to_half_precision(layer: Layer, dtype: str) -> Layer:
         backward_fixed_bytes=backward[0],
         backward_bytes=backward[1],
         activation=layer.activation / 2,
+        fixed_activation=layer.fixed_activation / 2,
         recomputed_activation=layer.recomputed_activation / 2,
         forward_held=_adjust_peak(layer.forward_held, factor=0.5),
         backward_held=_adjust_peak(layer.backward_held, factor=0.5),
@@ -388,7 +407,7 @@ def _tensor_bytes(kernel: Kernel, index: int) -> BatchLine:
     fixed, both = 1, 1
     for start, slope in kernel.shapes[index]:
         fixed, both = fixed * start, both * (start + slope)
-    size = _ELEMENT_SIZES.get(kernel.dtypes[index], 1)
+    size = ELEMENT_SIZES.get(kernel.dtypes[index], 1)
     return float(size * fixed), float(size * (both - fixed))
 
 

@@ -46,7 +46,7 @@ def star(bandwidth="1 TB/s", extra=""):
         source = "chosen"
         [[nodes]]
         count = "any"
-        device = {{name = "d", flops = {{fp32 = "1 TFLOP/s"}}, memory = "1 GB", memory_bandwidth = "1 TB/s", source = "-"}}
+        device = {{name = "d", flops.fp32 = "1 TFLOP/s", memory = "1 GB", memory_bandwidth = "1 TB/s", source = "-"}}
         [topology]
         kind = "star"
         link = {{ bandwidth = "{bandwidth}", latency = "1 us" }}
