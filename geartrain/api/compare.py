@@ -32,6 +32,8 @@ def compare(
     batch_split: str | None = None,
     steps: int | None = None,
     seed: int = 0,
+    seeds: Iterable[int] | None = None,
+    lr_scales: Iterable[float] | None = None,
     target_loss: float | None = None,
     target_metric: float | None = None,
     evaluate_every: int = 0,
@@ -53,8 +55,12 @@ def compare(
     Args:
         task, workload, strategies, cluster, workers, batch, engine, compute, batch_split: See `geartrain.Run`.
             `strategies`, `cluster` and `workers` also accept several values.
-        steps: Number of training steps. Default: 50 for a task, up to 500 with a target, 3 for a workload.
+        steps: Number of training steps. Default: 50 for a task, up to 500 with a target, 3 for a workload; more if
+            needed to time a whole period of each strategy.
         seed: Seed for the weights, the data order and the cluster's jitter.
+        seeds: Repeat every run with each of these seeds, and report the mean and the standard deviation.
+        lr_scales: Search the learning rate. Every strategy trains with each of these multiples of the task's learning
+            rate, for the same steps and seeds, and is reported at its best.
         target_loss: Stop a run when its mean loss over 10 steps is at most this.
         target_metric: Stop a run when the task's main metric is this or better.
         evaluate_every: Steps between evaluations on worker 0. Default: 10 with `target_metric`, otherwise only at the
@@ -85,6 +91,8 @@ def compare(
         options = GridOptions(
             steps=steps,
             seed=seed,
+            seeds=seeds,
+            lr_scales=lr_scales,
             target_loss=target_loss,
             target_metric=target_metric,
             evaluate_every=evaluate_every,

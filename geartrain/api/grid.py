@@ -34,6 +34,9 @@ DEFAULT_TASK_STEPS, DEFAULT_STEPS_WITH_TARGET = 50, 500
 MIN_WORKLOAD_STEPS, MAX_WORKLOAD_STEPS = 2, 200
 """Bounds on a workload's default steps after warm-up, which cover full cycles of all strategies if possible."""
 
+MAX_DEFAULT_PERIOD = 1000
+"""The default number of steps grows to cover a strategy's period if it is at most this long."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class GridOptions:
@@ -46,6 +49,8 @@ class GridOptions:
 
     steps: int | None = None
     seed: int = 0
+    seeds: Iterable[int] | str | None = None
+    lr_scales: Iterable[float] | str | None = None
     target_loss: float | None = None
     target_metric: float | None = None
     evaluate_every: int = 0
@@ -98,6 +103,8 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: GridOptions) -> Grid:
         steps=_num_steps(first, strategies, options),
         batch=batches,
         seed=options.seed,
+        seeds=_parse_list("--seeds", options.seeds, int, "integers, like 0,1,2"),
+        lr_scales=_parse_list("--lr-scales", options.lr_scales, float, "numbers, like 0.3,1,3"),
         roofline=engine_factory.is_roofline,
         single=parse("single"),
         out=options.out,
@@ -115,6 +122,21 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: GridOptions) -> Grid:
             "compute": {cluster.name: engine_factory.compute_model_name(cluster) for cluster in clusters},
         },
     )
+
+
+def _parse_list(
+    flag: str, given: Iterable[object] | None, parse_item: Callable[[str], _Value], expected: str
+) -> tuple[_Value, ...]:
+    """Return the values of a list or a comma-separated string, which must be distinct."""
+    if given is None:
+        return ()
+    try:
+        values = tuple(parse_item(str(item)) for item in (given.split(",") if isinstance(given, str) else given))
+    except (TypeError, ValueError):
+        values = ()
+    if not values or len(set(values)) < len(values):
+        raise ConfigurationError(f"{flag} is {given!r}; give a list of distinct {expected}")
+    return values
 
 
 def _as_meta_task(run: RunConfig) -> Task:
@@ -167,17 +189,15 @@ def _validate_and_size_models(run: RunConfig, task: Task, batches: Mapping[int, 
 def _num_steps(run: RunConfig, strategies: Sequence[Strategy], options: GridOptions) -> int:
     if options.steps is not None:
         return options.steps
+    period = max((s.cycle_steps for s in strategies if s.cycle_steps <= MAX_DEFAULT_PERIOD), default=1)
     if run.workload:
         common_cycle = math.lcm(MIN_WORKLOAD_STEPS, *(strategy.cycle_steps for strategy in strategies))
-        common_cycle = common_cycle if common_cycle <= MAX_WORKLOAD_STEPS else MIN_WORKLOAD_STEPS
+        common_cycle = common_cycle if common_cycle <= MAX_WORKLOAD_STEPS else max(period, MIN_WORKLOAD_STEPS)
         profiling_steps = max(strategy.profiling_steps for strategy in strategies)
         # full cycles, even after skipping profiling steps
         return WARMUP_STEPS + common_cycle * (1 + -(-profiling_steps // common_cycle))
-    return (
-        DEFAULT_TASK_STEPS
-        if options.target_loss is None and options.target_metric is None
-        else DEFAULT_STEPS_WITH_TARGET
-    )
+    has_target = options.target_loss is not None or options.target_metric is not None
+    return max(DEFAULT_STEPS_WITH_TARGET if has_target else DEFAULT_TASK_STEPS, WARMUP_STEPS + period)
 
 
 def _make_engine_factory(

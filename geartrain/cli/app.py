@@ -143,6 +143,16 @@ def compare(
         ),
     ] = None,
     seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 0,
+    seeds: Annotated[
+        str | None, typer.Option(metavar="LIST", help="Repeat every run with these seeds; report mean and spread.")
+    ] = None,
+    lr_scales: Annotated[
+        str | None,
+        typer.Option(metavar="LIST", help="Try these multiples of the learning rate; report each strategy's best."),
+    ] = None,
+    plot: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Draw the loss against time as .pdf, .png or .svg.")
+    ] = None,
     compute: Annotated[
         str | None,
         typer.Option(
@@ -220,6 +230,9 @@ def compare(
         steps=steps,
         batch=batch,
         seed=seed,
+        seeds=seeds,
+        lr_scales=lr_scales,
+        plot=plot,
         compute=compute,
         out=out,
         resume=resume,

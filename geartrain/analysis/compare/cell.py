@@ -10,6 +10,7 @@ from typing import Any
 
 from geartrain.analysis.compare.faults import FAULT_KEYS, FaultImpact, measure_fault_impact, without_events
 from geartrain.analysis.compare.grid import BASELINE_STEPS, Cell, Grid
+from geartrain.analysis.report.run_loader import LossPoint, loss_curve, read_run
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError, TaskError
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.perf.compute.compute import ROOFLINE
@@ -68,6 +69,7 @@ class CellResult:
         metric: The task's main held-out metric; `metrics` has all of them by name.
         time_to_target: Seconds from the start of training until the targets were reached.
         evaluations: (step, metrics) of each intermediate evaluation.
+        curve: The loss of the global batch at each step.
         faults: Cost of injected faults or real restarts; None if there were none.
         analytical_cost: The strategy's analytical step cost, with roofline compute times.
         analytical_step_time: Step time by that model. Uses this run's compute time if the run did not use the roofline.
@@ -87,6 +89,7 @@ class CellResult:
     metrics: dict[str, float]
     time_to_target: float | None = None
     evaluations: Sequence[tuple[int, dict[str, float]]] = ()
+    curve: Sequence[LossPoint] = ()
     faults: FaultImpact | None = None
     analytical_cost: Cost | None = None
     analytical_step_time: float | None = None
@@ -100,6 +103,11 @@ class CellResult:
     @property
     def metric(self) -> float | None:
         return next(iter(self.metrics.values()), None)
+
+    @property
+    def covers_period(self) -> bool:
+        """Whether the timed steps include a whole communication period of the strategy."""
+        return self.mean is not None and self.mean.steps >= self.cell.strategy.cycle_steps
 
     @property
     def residual_memory(self) -> int | None:
@@ -123,6 +131,7 @@ class CellResult:
             time_to_target=self.time_to_target,
             analytical_step_time=self.analytical_step_time,
             out=self.out,
+            **self.cell.variation,
             **(self.faults.as_json if self.faults else {}),
         )
         if mean:
@@ -159,6 +168,7 @@ def run_cell(grid: Grid, cell: Cell) -> CellResult:
 
     If `grid.resume` is set and the run has a checkpoint, it resumes from there.
     """
+    grid = grid.for_cell(cell)
     folder, rerun_notes, write_error = _prepare_folder(grid, cell)
     try:
         with report_user_errors():
@@ -339,7 +349,7 @@ def _build_result(
     grid: Grid, cell: Cell, attempt: _RunAttempt, breakdown: RunBreakdown, cost: Cost | None
 ) -> CellResult:
     finished, record, warm_up = list(breakdown.finished_steps()), attempt.record, grid.warmup_steps(cell.strategy)
-    mean = mean_step(breakdown, warm_up)
+    mean = mean_step(breakdown, warm_up, cell.strategy.cycle_steps)
     return CellResult(
         cell=cell,
         engine=grid.engine_name,
@@ -350,9 +360,10 @@ def _build_result(
         metrics=_worker_result(record, "metric") or {},
         time_to_target=_worker_result(record, "time_to_target"),
         evaluations=_worker_result(record, "evaluations") or (),
+        curve=_curve(breakdown),
         analytical_cost=cost,
         analytical_step_time=_analytical_step_time(cost, mean, grid.roofline(cell.cluster)),
-        max_bytes_sent=busiest_rank_bytes(record, breakdown, warm_up) if record else 0.0,
+        max_bytes_sent=busiest_rank_bytes(record, breakdown, warm_up, cell.strategy.cycle_steps) if record else 0.0,
         error=attempt.error,
         interrupted=attempt.interrupted,
         notes=attempt.notes,
@@ -385,6 +396,11 @@ def _global_loss(breakdown: RunBreakdown, step: int) -> float | None:
                 total += rank_step.values["loss"] * count
                 samples += count
     return total / samples if samples and math.isfinite(total) else None
+
+
+def _curve(breakdown: RunBreakdown) -> list[LossPoint]:
+    steps = [step for rank in breakdown.ranks if rank.role == "worker" for step in rank.steps]
+    return loss_curve((), [{**s.values, "step": s.step, "begin": s.times.begin, "end": s.times.end} for s in steps])
 
 
 def _worker_result(record: RunRecord | None, key: str) -> Any:
@@ -437,6 +453,7 @@ def _from_summary(grid: Grid, cell: Cell, summary: dict[str, Any], folder: Path)
         analytical_step_time=summary["analytical_step_time"],
         max_bytes_sent=summary["busiest_rank_sends"],
         out=str(folder),
+        curve=read_run(folder).curve,
         from_cache=True,
         notes=tuple(summary["notes"]),
     )

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +29,23 @@ BASELINE_STEPS = 8
 
 @dataclass(frozen=True)
 class Cell:
-    """One run of a comparison: a strategy, a cluster and a number of workers."""
+    """One run of a comparison: a strategy, a cluster and a number of workers.
+
+    Attributes:
+        seed, lr_scale: The run's seed and learning-rate multiplier, if the comparison varies them.
+    """
 
     strategy: Strategy
     cluster: Cluster
     ranks: int
+    seed: int | None = None
+    lr_scale: float | None = None
+
+    @property
+    def variation(self) -> dict[str, float]:
+        """The learning-rate scale and the seed by name, if the comparison varies them."""
+        values = {"lr_scale": self.lr_scale, "seed": self.seed}
+        return {name: value for name, value in values.items() if value is not None}
 
     @property
     def services(self) -> tuple[ServicePlacement, ...]:
@@ -46,10 +59,12 @@ class Cell:
     def folder(self) -> str:
         """A portable folder name that is unique within the grid."""
         text = f"{self.strategy}--{self.cluster.name}--{self.ranks}"
+        text += "".join(f"--{name}-{value}" for name, value in self.variation.items())
         return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
 
     def __str__(self) -> str:
-        return f"{self.strategy} on {self.cluster.name} with {self.ranks} worker(s)"
+        variation = "".join(f", {name} {value}" for name, value in self.variation.items())
+        return f"{self.strategy} on {self.cluster.name} with {self.ranks} worker(s){variation}"
 
 
 def _always(cluster: Cluster) -> bool:
@@ -70,6 +85,7 @@ class Grid:
         engine: Creates the engine for a cell's cluster.
         engine_name: Engine name as on the command line.
         steps, seed: Step count and seed of every run.
+        seeds, lr_scales: If given, each run is repeated with each seed and each learning-rate multiplier.
         batch: Global batch size, either fixed or by number of workers.
         roofline: Returns whether a cluster's compute times come from the roofline that analytical models assume.
         single: Single-worker strategy used as the efficiency baseline; None omits efficiency.
@@ -97,6 +113,8 @@ class Grid:
     steps: int
     batch: int | Mapping[int, int]
     seed: int = 0
+    seeds: Sequence[int] = ()
+    lr_scales: Sequence[float] = ()
     roofline: Callable[[Cluster], bool] = _always
     single: Strategy | None = None
     out: Path | None = None
@@ -115,11 +133,23 @@ class Grid:
     def cells(self) -> tuple[Cell, ...]:
         """All cells, ordered by cluster, then increasing world size, then strategy."""
         return tuple(
-            Cell(strategy, cluster, ranks)
+            Cell(strategy, cluster, ranks, seed, lr_scale)
             for cluster in self.clusters
             for ranks in sorted(self.ranks)
             for strategy in self.strategies
+            for lr_scale in self.lr_scales or (None,)
+            for seed in self.seeds or (None,)
         )
+
+    @property
+    def has_trials(self) -> bool:
+        """Whether runs are repeated with several seeds or learning rates."""
+        return bool(self.seeds or self.lr_scales)
+
+    def for_cell(self, cell: Cell) -> Grid:
+        """Return this grid with the seed and the learning rate of `cell`."""
+        task = self.task if cell.lr_scale is None else self.task.with_lr_scale(cell.lr_scale)
+        return replace(self, task=task, seed=self.seed if cell.seed is None else cell.seed)
 
     def global_batch_size(self, ranks: int) -> int:
         """Return the global batch size for `ranks` workers."""
@@ -148,6 +178,7 @@ class Grid:
             for strategy in self.strategies:
                 check_batch_size(strategy, ranks, self.global_batch_size(ranks))
         self._check_numbers()
+        self._check_trials()
         self._check_run_options()
         for name, count in Counter(cell.folder for cell in self.cells).items():
             if count > 1:
@@ -165,6 +196,17 @@ class Grid:
         check_int_range("--steps", self.steps)
         check_int_range("--batch", max(map(self.global_batch_size, self.ranks)))
         check_int_range("--seed", self.seed, minimum=0, maximum=MAX_SEED)
+
+    def _check_trials(self) -> None:
+        if self.seeds and self.seed:
+            raise ConfigurationError("--seed and --seeds exclude each other; give only one of them")
+        if self.lr_scales and self.meta:
+            raise ConfigurationError("a workload does not learn, so --lr-scales has no effect; compare a task")
+        for seed in self.seeds:
+            check_int_range("--seeds", seed, minimum=0, maximum=MAX_SEED)
+        for scale in self.lr_scales:
+            if not 0 < scale < math.inf:
+                raise ConfigurationError(f"--lr-scales holds {scale}; give positive multipliers, like 0.3, 1 and 3")
 
     def _check_run_options(self) -> None:
         if self.meta and (self.checkpoint_every or self.targets):
@@ -201,6 +243,8 @@ class Grid:
             "warm_up_steps": next((n for n in (self.warmup_steps(strategy), WARMUP_STEPS) if self.steps > n), 0),
             "batch": self.global_batch_size(cell.ranks),
             "seed": self.seed,
+            **cell.variation,
+            "effect": strategy.effect,
             "checkpoint_every": self.checkpoint_every,
             "files": self.files,
             "targets": None if self.targets is None else asdict(self.targets),

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.analysis.compare.cell import CellResult
 from geartrain.analysis.compare.folder import GridFolder, open_grid_folder
 from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.plot import learning_curves
 from geartrain.analysis.compare.runs import (
     GridResults,
     GridRun,
@@ -28,14 +29,32 @@ from geartrain.perf.trace.files import pretty_json
 from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.training.early_stopping import StoppingTargets
 
+if TYPE_CHECKING:
+    import altair as alt
+
 
 class Comparison(GridResults, Result):
     """The results of a strategy comparison, to print or save. See `GridResults` for the attributes."""
 
     @property
     def verdict(self) -> str:
-        """One sentence naming the fastest strategy and why it is fastest."""
-        return verdict(self.results)
+        """Names the best strategy and the reason, or explains why no winner is declared."""
+        return verdict([run for trial in self.trials for run in trial.runs])
+
+    def plot(self, x: Literal["time", "step"] = "time", y: Literal["loss", "metric"] = "loss") -> alt.LayerChart:
+        """Return the learning curves as an Altair chart, which `.save(path)` writes as PDF, PNG or SVG.
+
+        Each line is a strategy's mean over seeds at its best learning rate, in a band of one standard deviation.
+        It ends with the shortest of its runs.
+
+        Args:
+            x: The horizontal axis: training time or steps.
+            y: The training loss, or the task's main metric, which needs `evaluate_every`.
+
+        Raises:
+            ConfigurationError: If no run recorded the values.
+        """
+        return learning_curves(self.trials, x, y, self.grid.subject)
 
     def display_items(self) -> Iterator[DisplayItem]:
         """Yield the table, failures, column legend and verdict."""
@@ -56,6 +75,7 @@ class Comparison(GridResults, Result):
             "workers": values.pop("ranks"),
             "batch": self.grid.global_batch_size(result.cell.ranks),
             **values,
+            **self.trial_values(result),
             "lost": len(result.lost),
             "efficiency": self.efficiency(result),
             "error": result.error,

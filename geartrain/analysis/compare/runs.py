@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from geartrain.analysis.compare.cell import CellResult, read_result, run_cell, single_worker_compute_time
 from geartrain.analysis.compare.grid import Cell, Grid
+from geartrain.analysis.compare.trials import Trial, group_trials, select_best_trials
 
 
 @dataclass(repr=False)
@@ -31,7 +32,20 @@ class GridResults:
 
     @property
     def failed(self) -> Sequence[CellResult]:
-        return [result for result in self.results if result.error and not result.interrupted]
+        """The runs that failed, except those with a learning rate that the search discarded."""
+        return [run for trial in self.trials for run in trial.runs if run.error and not run.interrupted]
+
+    @property
+    def trials(self) -> list[Trial]:
+        """For each strategy, cluster and worker count, the runs of all seeds at the best learning rate."""
+        return select_best_trials(self.results, self.grid.task.lower_is_better)
+
+    def trial_values(self, result: CellResult) -> dict[str, Any]:
+        """Return the statistics over the seeds of `result`, and whether its learning rate was selected."""
+        if not self.grid.has_trials:
+            return {}
+        trial = next(trial for trial in group_trials(self.results) if any(run is result for run in trial.runs))
+        return {**trial.as_json(), "selected": any(best.runs[0] is trial.runs[0] for best in self.trials)}
 
     def efficiency(self, result: CellResult) -> float | None:
         """Return single-worker compute time / (workers * step time), or None if either is unknown."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from rich import box
 from rich.console import Console
@@ -13,6 +13,7 @@ from geartrain.analysis.compare.grid import Grid
 from geartrain.analysis.compare.runs import GridResults
 from geartrain.analysis.report.result import DisplayItem, Paragraph, print_display_items
 from geartrain.common.units import format_size
+from geartrain.perf.trace.text import format_table_time
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
 
 STRATEGY_WIDTH = 32
@@ -48,11 +49,8 @@ def comparison_table(comparison: GridResults) -> Table:
     """Build the results table with one row per cell. Failed cells are marked "failed"."""
     results = comparison.results
     factor, unit = _table_time_unit(results)
-    table = Table(
-        title=_title(comparison), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
-    )
+    table = _empty_table(comparison)
     multi_cluster = len({result.cell.cluster.name for result in results}) > 1
-    table.add_column("strategy", max_width=STRATEGY_WIDTH, overflow="fold")
     if multi_cluster:
         table.add_column("cluster", no_wrap=True)
     metric = next((name for result in results for name in result.metrics), "metric")
@@ -98,6 +96,47 @@ def comparison_table(comparison: GridResults) -> Table:
     return table
 
 
+def _trial_table(comparison: GridResults) -> Table:
+    """Build a table of means and standard deviations over seeds, at each strategy's best learning rate."""
+    grid, trials = comparison.grid, comparison.trials
+    metric = next((name for result in comparison.results for name in result.metrics), "metric")
+
+    def column(quantity: str, format_value: Callable[[float], str]) -> list[str]:
+        values = [trial.statistics(quantity) for trial in trials]
+        return [value.format(format_value).replace(" +/-", "\n+/-") if value else "-" for value in values]
+
+    columns = {
+        "cluster": [trial.cell.cluster.name for trial in trials if len(grid.clusters) > 1],
+        "workers": [str(trial.cell.ranks) for trial in trials],
+        "lr\nscale": [f"{trial.cell.lr_scale:g}" for trial in trials if grid.lr_scales],
+        "step": column("step_time", format_table_time),
+        "final\nloss": column("final_loss", _format_metric),
+        f"eval\n{metric}": column("metric", _format_metric),
+        "time to\ntarget": column("time_to_target", format_table_time) if _describe_targets(grid.targets) else [],
+    }
+    table = _empty_table(comparison)
+    for header in filter(columns.get, columns):
+        table.add_column(header, justify="right", no_wrap=True)
+    for trial, *values in zip(trials, *filter(None, columns.values()), strict=True):
+        table.add_row(str(trial.cell.strategy), *values)
+    return table
+
+
+def _empty_table(comparison: GridResults) -> Table:
+    table = Table(
+        title=_title(comparison), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
+    )
+    table.add_column("strategy", max_width=STRATEGY_WIDTH, overflow="fold")
+    return table
+
+
+def _trial_legend(grid: Grid) -> list[str]:
+    seeds = f'Mean +/- standard deviation of {len(grid.seeds)} seed(s); "-": a seed has no value.'
+    scales = ", ".join(f"{scale:g}" for scale in grid.lr_scales)
+    search = f"Each strategy is shown at the best of the learning-rate scales {scales}."
+    return [*([seeds] if grid.seeds else []), *([search] if grid.lr_scales else [])]
+
+
 def _fault_headers(unit: str, has_target: bool, has_events: bool) -> list[str]:
     with_events = [] if has_target else [f"training\ntime {unit}"]
     without_events = [f"without\nevents {unit}"] if has_events else []
@@ -122,13 +161,14 @@ def print_comparison(console: Console, comparison: GridResults) -> None:
 
 def comparison_parts(comparison: GridResults) -> Iterator[DisplayItem]:
     """Yield the table, failures and column legend."""
-    yield comparison_table(comparison)
+    yield _trial_table(comparison) if comparison.grid.has_trials else comparison_table(comparison)
     yield from (Paragraph(line, "red") for line in failure_messages(comparison))
     yield from (Paragraph(line, "yellow") for line in lost_worker_messages(comparison))
     yield from (Paragraph(line, "yellow") for line in comparison.grid.task_warnings)
     if comparison.grid.workload is None:
         yield Paragraph("No prediction: the task cannot be traced. `geartrain predict` shows why.", "dim")
-    notes = [LEGEND, *([CODEC_NOTE] if _uses_codec(comparison.results) else []), *target_notes(comparison.grid)]
+    legend = [LEGEND, *([CODEC_NOTE] if _uses_codec(comparison.results) else [])]
+    notes = [*(_trial_legend(comparison.grid) or legend), *target_notes(comparison.grid)]
     faults = [result for result in comparison.results if result.faults]
     notes += [EVENT_NOTE] if any(result.cell.cluster.events for result in faults) else []
     notes += [FAULT_NOTE] if faults else []
@@ -187,7 +227,23 @@ def lost_worker_messages(comparison: GridResults) -> list[str]:
 def collect_notes(comparison: GridResults) -> list[str]:
     """Return per-cell warnings, such as skipped checkpoints, followed by write errors."""
     notes = [f"{result.cell}: {note}" for result in comparison.results for note in result.notes]
-    return [*notes, *comparison.write_errors]
+    return [*notes, *dict.fromkeys(_strategy_notes(comparison)), *comparison.write_errors]
+
+
+def _strategy_notes(comparison: GridResults) -> Iterator[str]:
+    """Yield the caveats that a reader needs to compare the strategies fairly."""
+    grid, scales = comparison.grid, comparison.grid.lr_scales
+    for trial in comparison.trials:
+        strategy, scale = trial.cell.strategy, trial.cell.lr_scale
+        yield from (f"{strategy}: {note}" for note in strategy.task_notes(grid.task))
+        if trial.succeeded and not all(run.covers_period for run in trial.runs):
+            yield (
+                f"{strategy}: the timed steps do not cover its period of {strategy.cycle_steps} steps, so its step "
+                f"time and traffic are not representative; train for "
+                f"{grid.warmup_steps(strategy) + strategy.cycle_steps} steps or more"
+            )
+        if trial.succeeded and len(scales) > 1 and scale in (min(scales), max(scales)):
+            yield f"{strategy}: the best learning-rate scale, {scale:g}, is the lowest or highest; widen --lr-scales"
 
 
 def _title(comparison: GridResults) -> str:

@@ -2,48 +2,94 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from dataclasses import fields, replace
+from statistics import fmean
 
 from geartrain.analysis.compare.cell import CellResult
+from geartrain.analysis.compare.trials import SeedStatistics, Trial, group_trials
 from geartrain.common.units import format_size, format_time
+from geartrain.perf.trace.means import MeanStep
 from geartrain.perf.trace.text import format_table_time
 
 _TIE_RATIO = 1.05
 """Two numbers whose ratio is below this are called equal."""
 
+_NO_WINNER = (
+    " No winner is declared, because these strategies learn differently: train a task to a --target-loss or "
+    "--target-metric that they reach."
+)
+
 
 def verdict(results: Sequence[CellResult]) -> str:
-    """Name the fastest, second and slowest strategy at each cluster's largest world size.
+    """Name the best strategy at each cluster's largest world size, or explain why there is none.
 
-    Strategies are ranked by step time. The reason given is the time component that differs most. For communication it
-    is the first of these that differs: bytes sent by the busiest rank, overlapped time, message count. If a target was
-    reached, the first run to reach it is named too.
+    Exact strategies learn the same, so step time ranks them. If any strategy changes learning, only the time to
+    target does. Runs that differ only in their seed are averaged.
     """
-    parts = []
-    for cluster in dict.fromkeys(result.cell.cluster.name for result in results):
-        finished = [
-            result for result in results if result.cell.cluster.name == cluster and result.mean and not result.error
-        ]
-        if not finished:
-            continue
-        max_ranks = max(result.cell.ranks for result in finished)
-        ranked = sorted((r for r in finished if r.cell.ranks == max_ranks), key=_step_time)
-        parts.append(f"on {cluster} with {max_ranks} workers {_describe_ranking(ranked)}")
-    if not parts:
+    trials = [trial for trial in group_trials(results) if trial.statistics("step_time")]
+    if not trials:
         return "No run finished, so there is nothing to compare."
+    parts = []
+    for cluster in dict.fromkeys(trial.cell.cluster.name for trial in trials):
+        max_ranks = max(trial.cell.ranks for trial in trials if trial.cell.cluster.name == cluster)
+        rivals = [trial for trial in trials if (trial.cell.cluster.name, trial.cell.ranks) == (cluster, max_ranks)]
+        parts.append(f"on {cluster} with {max_ranks} workers {_describe_rivals(rivals)}")
     text = "; ".join(parts)
-    return text[0].upper() + text[1:] + "." + _first_at_target(results)
+    return text[0].upper() + text[1:] + "." + _describe_target(trials)
 
 
-def _first_at_target(results: Sequence[CellResult]) -> str:
-    reached = [(result.time_to_target, i) for i, result in enumerate(results) if result.time_to_target is not None]
+def _describe_rivals(trials: Sequence[Trial]) -> str:
+    if _learn_differently(trials) and _rank_by_time_to_target(trials):
+        return _describe_time_to_target(trials)
+    ranked = sorted((run for run in map(_mean_run, trials) if run.covers_period), key=_step_time)
+    if not ranked:
+        return "no strategy was timed over a whole period"
+    return _describe_ranking(ranked, "is fastest" if _learn_differently(trials) else "wins")
+
+
+def _learn_differently(trials: Sequence[Trial]) -> bool:
+    strategies = {str(trial.cell.strategy): trial.cell.strategy.effect for trial in trials}
+    return len(strategies) > 1 and set(strategies.values()) != {"exact"}
+
+
+def _mean_run(trial: Trial) -> CellResult:
+    """Return the trial's first run, with step times and traffic averaged over all seeds."""
+    means = [run.mean for run in trial.runs if run.mean]
+    averages = {f.name: fmean(getattr(mean, f.name) for mean in means) for f in fields(MeanStep) if f.name != "steps"}
+    return replace(trial.runs[0], mean=MeanStep(steps=min(mean.steps for mean in means), **averages))
+
+
+def _rank_by_time_to_target(trials: Sequence[Trial]) -> list[tuple[Trial, SeedStatistics]]:
+    reached = [(trial, time) for trial in trials if (time := trial.statistics("time_to_target"))]
+    return sorted(reached, key=lambda pair: pair[1].mean)
+
+
+def _describe_time_to_target(trials: Sequence[Trial]) -> str:
+    (best, time), *others = _rank_by_time_to_target(trials)
+    name, reached = best.cell.strategy, f"reaches the target in {time.format(format_time)}"
+    if not others:
+        return f"{name} wins: it {reached}, and no other strategy reaches it in every run"
+    second, second_time = others[0]
+    runner_up = f"{second.cell.strategy} in {second_time.format(format_time)}"
+    margin = max((_TIE_RATIO - 1) * time.mean, math.hypot(time.std or 0.0, second_time.std or 0.0))
+    if second_time.mean - time.mean <= margin:
+        return f"the result is too close to call: {name} {reached}, {runner_up}"
+    return f"{name} wins: it {reached}, {runner_up}"
+
+
+def _describe_target(trials: Sequence[Trial]) -> str:
+    reached = _rank_by_time_to_target(trials)
     if not reached:
-        return ""
-    time, first = min(reached)
-    return f" First to reach the target: {results[first].cell}, in {format_time(time)}."
+        return _NO_WINNER if _learn_differently(trials) else ""
+    if _learn_differently(trials) and len({(trial.cell.cluster.name, trial.cell.ranks) for trial in trials}) == 1:
+        return ""  # the ranking has said it
+    trial, time = reached[0]
+    return f" First to reach the target: {trial.cell}, in {time.format(format_time)}."
 
 
-def _describe_ranking(ranked: Sequence[CellResult]) -> str:
+def _describe_ranking(ranked: Sequence[CellResult], verb: str) -> str:
     first = ranked[0]
     name, time = first.cell.strategy, format_time(_step_time(first))
     if len(ranked) == 1:
@@ -51,7 +97,7 @@ def _describe_ranking(ranked: Sequence[CellResult]) -> str:
     if _step_time(ranked[-1]) < _TIE_RATIO * _step_time(first):
         return f"all strategies take about {time} a step"
     ties = [r for r in ranked[1:] if _step_time(r) < _TIE_RATIO * _step_time(first)]
-    text = f"{name} wins with {time} a step"
+    text = f"{name} {verb} with {time} a step"
     if ties:
         text += " (about as fast: " + ", ".join(str(r.cell.strategy) for r in ties) + ")"
         ranked = [first, ranked[-1]]

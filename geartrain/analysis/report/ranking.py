@@ -23,8 +23,8 @@ def sort_best_first(runs: Sequence[SavedRun]) -> list[SavedRun]:
 
 
 def best_runs(runs: Sequence[SavedRun]) -> list[SavedRun]:
-    """Return the best run of each group that has at least two completed runs."""
-    leaders = [_sort_group(group)[0] for group in group_runs(runs) if len(group.completed_runs) > 1]
+    """Return the best run of each group that has a winner."""
+    leaders = [_sort_group(group)[0] for group in group_runs(runs) if group.has_winner]
     return [run for run in leaders if run.step_time and not run.error]
 
 
@@ -39,7 +39,7 @@ def ranking_figure(group: RunGroup) -> FigureView:
         runs = [run for run in runs if run.workers == runs[0].workers]
         title = f"Step time with {format_workers(runs[0].workers)}"
         caption = "Mean step of the slowest worker, fastest run first."
-        bars = [step_time_bar(run, is_best=run is runs[0] and len(runs) > 1) for run in runs]
+        bars = [step_time_bar(run, is_best=run is runs[0] and len(runs) > 1 and group.has_winner) for run in runs]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS])
     if len(bars) > MAX_RANKING_BARS:
         caption += f" {len(bars) - MAX_RANKING_BARS} more runs are in the table."

@@ -118,6 +118,11 @@ class SavedRun:
         return bool(self.raw.get("config", {}).get("targets"))
 
     @property
+    def changes_learning(self) -> bool:
+        """Whether the run's strategy computes other weights than a single process would."""
+        return bool(_as_mapping(self.raw.get("config")).get("effect", "exact") != "exact")
+
+    @property
     def throughput(self) -> float | None:
         """Throughput in samples per second."""
         return self.batch / self.step_time if self.batch and self.step_time else None
@@ -198,7 +203,7 @@ def read_run(folder: Path) -> SavedRun:
         max_bytes_sent=_as_non_negative(summary.get("busiest_rank_sends")),
         metric_name=str(next(iter(metrics), "metric")),
         error=_as_text(summary.get("error")) or _as_text(raw.get("interrupted")),
-        curve=_loss_curve(ranks, rows),
+        curve=loss_curve(ranks, rows),
         consensus=_consensus_curve(rows),
         ranks=ranks,
         waits=[
@@ -240,8 +245,9 @@ def read_trace(run: SavedRun) -> JsonObject | None:
 
 def _summary_fields(summary: JsonObject) -> dict[str, Any]:
     """Parse the `SavedRun` fields that appear both in compare.json and in the summary of run.json."""
+    variation = "".join(f", {name} {summary[name]}" for name in ("lr_scale", "seed") if name in summary)
     return {
-        "strategy": str(summary.get("strategy") or "run"),
+        "strategy": str(summary.get("strategy") or "run") + variation,
         "engine": str(summary.get("engine") or ""),
         "cluster": str(summary.get("cluster") or ""),
         "workers": int(_as_non_negative(summary.get("ranks")) or 0),
@@ -276,7 +282,7 @@ def _read_comparison_index(folder: Path) -> Iterator[SavedRun]:
         yield SavedRun(**_summary_fields(cell), error=error)
 
 
-def _loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list[LossPoint]:
+def loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list[LossPoint]:
     """Return the loss at each step, averaged over workers and weighted by their sample counts."""
     non_workers = {rank.get("rank") for rank in ranks if rank.get("role", "worker") != "worker"}
     sums: dict[int, list[float]] = defaultdict(lambda: [0.0, 0.0, 0.0])

@@ -41,6 +41,12 @@ class RunGroup:
         """The runs that reached the target loss or metric."""
         return [run for run in self.timed_runs if run.time_to_target is not None]
 
+    @property
+    def has_winner(self) -> bool:
+        """Whether the first-ranked run can be called the best. Step time decides only among exact strategies."""
+        runs = self.completed_runs
+        return len(runs) > 1 and (bool(self.runs_at_target) or not any(run.changes_learning for run in runs))
+
 
 def group_runs(runs: Sequence[SavedRun]) -> list[RunGroup]:
     """Group runs by task or workload, cluster and engine, in order of first appearance."""
@@ -106,6 +112,8 @@ def _summarize_group(group: RunGroup) -> list[str]:
         sentences.append(f"About as fast: {names}.")
     if not group.runs_at_target and any(run.has_target for run in group.completed_runs):
         sentences.append("No run reached the target.")
+    if len(candidates) > 1 and not group.has_winner:
+        sentences.append("Some of these strategies change learning, so step time does not decide which is best.")
     for run in slower[:1] + slower[1:][-1:]:
         sentences.append(_describe_slowdown(fastest, run))
     return [*_describe_time_to_target(group, cluster_label), *sentences, _describe_bottleneck(fastest)]

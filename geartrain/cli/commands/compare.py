@@ -9,10 +9,10 @@ from typing import Any
 
 from geartrain.analysis.compare.folder import read_grid
 from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.plot import check_plot_path, write_plot
 from geartrain.analysis.compare.runner import Comparison
 from geartrain.analysis.compare.runs import num_runs
 from geartrain.analysis.compare.table import collect_notes, failure_messages, lost_worker_messages, print_comparison
-from geartrain.analysis.compare.verdict import verdict
 from geartrain.analysis.report.page import write_report
 from geartrain.api.execution import run_grid_and_clean_up
 from geartrain.api.grid import GridOptions, build_grid
@@ -51,10 +51,13 @@ class CompareOptions:
     max_restarts: int = 0
     resized_from: str | None = None
     batch_split: str | None = None
+    seeds: str | None = None
+    lr_scales: str | None = None
+    plot: Path | None = None
 
     def persistent_options(self) -> dict[str, Any]:
         """Return the options that affect the results, which are saved with the grid for `--resume`."""
-        transient = ("out", "resume", "overwrite", "jobs", "timeout", "max_restarts")
+        transient = ("out", "plot", "resume", "overwrite", "jobs", "timeout", "max_restarts")
         return {name: value for name, value in asdict(self).items() if name not in transient}
 
 
@@ -70,17 +73,23 @@ def compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[s
 def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str]) -> int:
     grid = grid_from_options(restore_options(options, explicit_flags) if options.resume else options)
     grid.check()
+    if plot := options.plot:
+        check_plot_path(plot)
+        if grid.meta:
+            raise ConfigurationError("--plot draws the loss, which a workload does not have; give --task")
     with stderr_progress(num_runs(grid)) as progress:
         comparison = run_grid_and_clean_up(grid, progress)
     print_notes(*comparison.notes, *collect_notes(comparison))
     if as_json:
-        print_json([result.as_json() for result in comparison.results])
+        print_json([result.as_json() | comparison.trial_values(result) for result in comparison.results])
         print_notes(*failure_messages(comparison), *lost_worker_messages(comparison))
     else:
         print_comparison(stdout_console(), comparison)
         if len(comparison.grid.cells) > 1:
-            stdout_console().print(verdict(comparison.results), markup=False, soft_wrap=True)
+            stdout_console().print(comparison.verdict, markup=False, soft_wrap=True)
     write_ok = try_write(lambda: write_html_report(grid, comparison)) and not comparison.write_errors
+    if plot and any(all(run.curve for run in trial.runs) for trial in comparison.trials):
+        write_ok &= try_write(lambda: write_plot(comparison.plot(), plot))
     if comparison.interrupted:
         return 130
     return 0 if write_ok and not comparison.failed else 1
@@ -131,6 +140,8 @@ def grid_from_options(options: CompareOptions) -> Grid:
     grid_options = GridOptions(
         steps=options.steps,
         seed=options.seed,
+        seeds=options.seeds,
+        lr_scales=options.lr_scales,
         target_loss=options.target_loss,
         target_metric=options.target_metric,
         evaluate_every=options.evaluate_every,

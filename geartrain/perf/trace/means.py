@@ -39,13 +39,14 @@ class MeanStep:
     wire: float = 0.0
 
 
-def mean_step(breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS) -> MeanStep | None:
+def mean_step(breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS, period: int = 1) -> MeanStep | None:
     """Return the mean of the steps finished by all workers after `warm_up`, or None without steps.
 
-    If the run is too short, fewer warmup steps are excluded.
+    If the run is too short, fewer warmup steps are excluded. If the steps hold at least one `period` of a periodic
+    strategy, only whole periods count.
     """
     by_step = breakdown.finished_steps()
-    counted = _steps_after_warmup(by_step, warm_up)
+    counted = _timed_steps(by_step, warm_up, period)
     if not counted:
         return None
     slowest = [_slowest(by_step[step]) for step in counted]
@@ -64,14 +65,16 @@ def mean_step(breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS) -> MeanStep 
     )
 
 
-def busiest_rank_bytes(record: RunRecord, breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS) -> float:
+def busiest_rank_bytes(
+    record: RunRecord, breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS, period: int = 1
+) -> float:
     """Return the most bytes per step sent by any worker or service, or 0 without a finished step.
 
     The steps are those of `mean_step`. Worker traffic outside them is excluded, such as the initial weights or a final
     average that a fast worker starts early. A service has no steps, so everything it sends during the workers' steps
     counts.
     """
-    counted = frozenset(_steps_after_warmup(breakdown.finished_steps(), warm_up))
+    counted = frozenset(_timed_steps(breakdown.finished_steps(), warm_up, period))
     if not counted:
         return 0.0
     workers = [rank for rank in breakdown.ranks if rank.role == "worker"]
@@ -84,10 +87,11 @@ def busiest_rank_bytes(record: RunRecord, breakdown: RunBreakdown, warm_up: int 
     return max(sent)
 
 
-def _steps_after_warmup(finished: Iterable[int], warm_up: int) -> list[int]:
-    """Return the finished steps without the warmup steps."""
+def _timed_steps(finished: Iterable[int], warm_up: int, period: int) -> list[int]:
+    """Return the finished steps after warmup, trimmed at the start to whole periods."""
     steps = list(finished)
-    return steps[warm_up:] or steps[WARMUP_STEPS:] or steps
+    steps = steps[warm_up:] or steps[WARMUP_STEPS:] or steps
+    return steps[len(steps) % period :] or steps
 
 
 def _slowest(times: list[TimeBreakdown]) -> TimeBreakdown:

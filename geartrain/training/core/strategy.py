@@ -172,6 +172,10 @@ class Strategy(ABC):
         """
         return TaskWorker(ctx, task, self.attach)
 
+    def task_notes(self, task: Task) -> tuple[str, ...]:
+        """Return what a user should know about training `task` with this strategy, such as lost overlap."""
+        return ()
+
     def resolve_options(
         self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Strategy:

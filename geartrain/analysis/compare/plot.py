@@ -1,0 +1,92 @@
+"""Plot the learning curves of a comparison, with bands over seeds."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING
+
+from geartrain.analysis.compare.cell import CellResult
+from geartrain.analysis.compare.trials import Trial
+from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
+from geartrain.analysis.report.figures import downsample_curve
+from geartrain.analysis.report.rendering import render_svg
+from geartrain.analysis.report.run_loader import LossPoint
+from geartrain.analysis.report.summary import format_workers
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.write import make_folder, write_files_atomically
+
+if TYPE_CHECKING:
+    import altair as alt
+
+_PNG_PIXELS_PER_INCH = 300
+
+
+def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str) -> alt.LayerChart:
+    """Return a chart with one line for each trial. See `Comparison.plot`."""
+    if x not in ("time", "step") or y not in ("loss", "metric"):
+        raise ConfigurationError(f'plot(x={x!r}, y={y!r}): x must be "time" or "step", and y "loss" or "metric"')
+    series = [line for trial in trials if (line := _series(trial, trials, x, y)).points]
+    if not series:
+        remedy = "compare a task, not a workload" if y == "loss" else "give the task eval_data and set evaluate_every"
+        raise ConfigurationError(f"there is nothing to plot: no run recorded a {y} during training\n  {remedy}")
+    metric = next((name for trial in trials for name in trial.runs[0].metrics), "metric")
+    num_seeds = max(len(trial.runs) for trial in trials)
+    return line_chart(
+        series,
+        ChartAxis(title="training time", quantity="time") if x == "time" else ChartAxis(title="step"),
+        ChartAxis(title="training loss" if y == "loss" else f"evaluation {metric}", zero=False),
+        subject + (f": mean and standard deviation of {num_seeds} seeds" if num_seeds > 1 else ""),
+    )
+
+
+def _series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> LineSeries:
+    curves = [_curve(run, y) for run in trial.runs]
+    length = min(map(len, curves))  # seeds reach a target at different steps
+    points, band = [], []
+    for seeds in zip(*(downsample_curve(curve[:length]) for curve in curves), strict=True):
+        position, values = fmean(getattr(point, x) for point in seeds), [point.loss for point in seeds]
+        points.append((position, fmean(values)))
+        if len(values) > 1:
+            band.append((position, fmean(values) - stdev(values), fmean(values) + stdev(values)))
+    names = list(dict.fromkeys(str(other.cell.strategy) for other in trials))
+    setups = list(dict.fromkeys(map(_setup, trials)))
+    return LineSeries(
+        name=str(trial.cell.strategy),
+        points=points,
+        band=band,
+        color=names.index(str(trial.cell.strategy)),
+        dash=setups.index(_setup(trial)),
+        variant=_setup(trial) if len(setups) > 1 else "",
+    )
+
+
+def _setup(trial: Trial) -> str:
+    return f"{format_workers(trial.cell.ranks)}, {trial.cell.cluster.name}"
+
+
+def _curve(run: CellResult, y: str) -> Sequence[LossPoint]:
+    if y == "loss":
+        return run.curve
+    values = {step: next(iter(metrics.values())) for step, metrics in run.evaluations if metrics}
+    return [LossPoint(point.step, point.time, values[point.step]) for point in run.curve if point.step in values]
+
+
+def check_plot_path(path: Path) -> None:
+    """Raise `ConfigurationError` unless `path` names a PDF, PNG or SVG file."""
+    if path.suffix not in (".pdf", ".png", ".svg") or path.is_dir():
+        raise ConfigurationError(f"--plot {path}: give a file that ends in .pdf, .png or .svg")
+
+
+def write_plot(chart: alt.LayerChart, path: Path) -> None:
+    """Write `chart` atomically, in the format that the suffix of `path` names."""
+    if path.suffix == ".svg":
+        content = render_svg(chart).encode()
+    else:
+        buffer = io.BytesIO()
+        chart.save(buffer, format="pdf" if path.suffix == ".pdf" else "png", ppi=_PNG_PIXELS_PER_INCH)
+        content = buffer.getvalue()
+    make_folder(path.parent)
+    write_files_atomically({path: content})
