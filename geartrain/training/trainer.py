@@ -74,6 +74,10 @@ class Trainer:
 
     def check(self, num_workers: int, seed: int = 0) -> None:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
+        self._check_options(num_workers, seed)
+        self.strategy.check_task(self.task, num_workers)
+
+    def _check_options(self, num_workers: int, seed: int) -> None:
         check_batch_size(self.strategy, num_workers, self.batch)
         if self.task.sync_batch_norm:
             check_sync_batch_norm(self.strategy)
@@ -106,7 +110,7 @@ class Trainer:
         }
 
     def __call__(self, ctx: Context) -> dict[str, Any]:
-        self.check(ctx.num_workers, ctx.seed)
+        self._check_options(ctx.num_workers, ctx.seed)
         if ctx.meta:
             check_supports_meta(self.strategy)
         participant = self.strategy.bind(ctx, self.task)

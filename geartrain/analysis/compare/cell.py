@@ -172,6 +172,7 @@ def run_cell(grid: Grid, cell: Cell) -> CellResult:
     folder, rerun_notes, write_error = _prepare_folder(grid, cell)
     try:
         with report_user_errors():
+            cell.strategy.check_task(grid.task, cell.ranks)
             cost = analytical_cost(grid, cell)
     except GeartrainError as problem:
         return CellResult(cell=cell, engine=grid.engine_name, metrics={}, error=str(problem))

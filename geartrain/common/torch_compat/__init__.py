@@ -18,11 +18,14 @@ from geartrain.common.torch_compat.operations import DispatchMode as DispatchMod
 from geartrain.common.torch_compat.operations import at_end_of_backward as at_end_of_backward
 from geartrain.common.torch_compat.operations import current_graph_task_id as current_graph_task_id
 from geartrain.common.torch_compat.operations import gradient_hooks as gradient_hooks
+from geartrain.common.torch_compat.operations import has_step_hooks as has_step_hooks
 from geartrain.common.torch_compat.operations import in_backward as in_backward
 from geartrain.common.torch_compat.operations import in_nested_backward as in_nested_backward
 from geartrain.common.torch_compat.operations import is_composite_op as is_composite_op
 from geartrain.common.torch_compat.operations import managed_by_fsdp as managed_by_fsdp
+from geartrain.common.torch_compat.operations import mark_optimizer_stepped as mark_optimizer_stepped
 from geartrain.common.torch_compat.operations import meta_flash_attention as meta_flash_attention
+from geartrain.common.torch_compat.operations import multiply_all as multiply_all
 from geartrain.common.torch_compat.operations import record_allocations as record_allocations
 from geartrain.common.torch_compat.operations import run_backward as run_backward
 from geartrain.common.torch_compat.operations import tree_map as tree_map

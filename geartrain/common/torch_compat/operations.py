@@ -155,3 +155,21 @@ def meta_flash_attention(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal
     """Run CUDA's flash attention op on meta tensors and return its differentiable output."""
     out: Tensor = torch.ops.aten._scaled_dot_product_flash_attention(q, k, v, dropout, causal)[0]
     return out
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a pre-step or post-step hook is registered on `optimizer`."""
+    return any(getattr(optimizer, name, None) for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"))
+
+
+def mark_optimizer_stepped(optimizer: torch.optim.Optimizer) -> None:
+    """Silence a scheduler's warning that it is stepped before `optimizer`."""
+    vars(optimizer)["_opt_called"] = True
+
+
+def multiply_all(tensors: list[Tensor], factor: float | Tensor) -> None:
+    """Multiply tensors of one device in place by a scalar, with a fused kernel where there is one."""
+    if tensors and isinstance(factor, Tensor):
+        torch._foreach_mul_(tensors, factor.to(tensors[0].device, torch.promote_types(tensors[0].dtype, torch.float32)))
+    elif tensors:
+        torch._foreach_mul_(tensors, factor)

@@ -54,6 +54,7 @@ class ReplicaGroup:
         leader_ranks: Rank of each group's leader.
         is_leader: Whether this worker exchanges models for its group.
         leaders: Process group of the leaders, in group order. None on other workers.
+        members: Process group of this replica group, or None if it has one worker.
     """
 
     def __init__(self, ctx: Context, *, hierarchical: bool) -> None:
@@ -63,10 +64,10 @@ class ReplicaGroup:
         self.leader_ranks = [members[0] for members in groups]
         self.is_leader = self.leader_ranks[self.index] == ctx.rank
         self.leaders = ctx.group(self.leader_ranks)
-        self._members: dist.ProcessGroup | None = None
+        self.members: dist.ProcessGroup | None = None
         for members in groups:
             group = ctx.group(members) if len(members) > 1 else None
-            self._members = group or self._members
+            self.members = group or self.members
 
     def reweight_batch(self, batch: Batch) -> Batch:
         """Return `batch` weighted so that the mean gradient over groups is that of the global batch."""
@@ -74,15 +75,15 @@ class ReplicaGroup:
 
     def all_reduce(self, gradients: Iterable[Tensor]) -> None:
         """Sum `gradients` in place over the members of the replica group."""
-        if self._members is not None:
+        if self.members is not None:
             for flat in gradients:
-                dist.all_reduce(flat, group=self._members)
+                dist.all_reduce(flat, group=self.members)
 
     def broadcast(self, tensors: Iterable[Tensor]) -> None:
         """Broadcast `tensors` from the leader to the members of the replica group."""
-        if self._members is not None:
+        if self.members is not None:
             for tensor in tensors:
-                dist.broadcast(tensor, group=self._members, group_src=0)
+                dist.broadcast(tensor, group=self.members, group_src=0)
 
 
 def float_buffers(model: nn.Module) -> list[Tensor]:

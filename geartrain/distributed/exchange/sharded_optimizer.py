@@ -3,32 +3,24 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
+from geartrain.perf.capture.accounting import uncharged
+from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_unused, trainable_parameters
+from geartrain.training.core.optimizer_scope import OptimizerScope, require_scope
+from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.task.definition import Task
 
 PartitionMode = Literal["even", "tensors"]
-
-# Each element's update depends on that element's gradients alone, so a slice may be updated on its own.
-_ELEMENTWISE = (
-    torch.optim.ASGD,
-    torch.optim.Adadelta,
-    torch.optim.Adagrad,
-    torch.optim.Adam,
-    torch.optim.Adamax,
-    torch.optim.AdamW,
-    torch.optim.NAdam,
-    torch.optim.RAdam,
-    torch.optim.RMSprop,
-    torch.optim.Rprop,
-    torch.optim.SGD,
-)
 
 
 def assign_tensors(num_tensors: int, num_shards: int) -> list[list[int]]:
@@ -42,6 +34,15 @@ def shard_sizes(numels: Sequence[int], num_shards: int, mode: PartitionMode) -> 
         return [sum(numels[index] for index in indices) for indices in assign_tensors(len(numels), num_shards)]
     offsets = even_split_offsets(sum(numels), num_shards)
     return [end - begin for begin, end in itertools.pairwise(offsets)]
+
+
+def overlapping_tensors(numels: Sequence[int], sizes: Sequence[int]) -> list[range]:
+    """Return the indices of the tensors that overlap each consecutive shard of `sizes` elements."""
+    ends = list(itertools.accumulate(numels, initial=0))
+    return [
+        range(bisect_right(ends, begin) - 1, bisect_left(ends, end)) if begin < end else range(0)
+        for begin, end in itertools.pairwise(itertools.accumulate(sizes, initial=0))
+    ]
 
 
 def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> BucketLayout:
@@ -76,75 +77,153 @@ def add_in_order(parts: Sequence[Tensor], into: int) -> None:
         parts[into].add_(part)
 
 
-class ShardOptimizer:
-    """Runs the task's optimizer on one flat shard of the parameters.
+@dataclass(frozen=True, eq=False)
+class _ParameterSlice:
+    """The flat elements `span` of a source parameter, as views of a shard's buffers from `offset` on."""
+
+    source_shape: torch.Size
+    source_name: str
+    span: slice
+    offset: int
+    parameter: nn.Parameter
+    gradient: Tensor
+
+    @property
+    def name(self) -> str:
+        is_whole = self.parameter.shape == self.source_shape
+        return self.source_name if is_whole else f"{self.source_name}[{self.span.start}:{self.span.stop}]"
+
+    def select_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return this slice's part of the source's optimizer state. Scalars, such as the step count, are copied."""
+        selected = dict(state)
+        for key, value in state.items():
+            if isinstance(value, Tensor):
+                is_elementwise = value.dim() and value.numel() == self.source_shape.numel()
+                selected[key] = (
+                    value.flatten()[self.span].view_as(self.parameter) if is_elementwise else value
+                ).clone()
+        return selected
+
+
+class ShardOptimizer(OptimizerStep):
+    """Runs the task's optimizer on flat shards of the parameters.
+
+    The optimizer is built for the real model and then moved to the slices, so each slice keeps the hyperparameters
+    and the schedule of its parameter.
 
     Args:
-        task: Creates the optimizer.
-        flat: 1-D shard values, updated in place.
-        gradient: 1-D buffer for the shard's gradient.
-        shapes: Shapes of the tensors in the shard. None if it may split tensors, which requires an elementwise
-            optimizer.
+        layout: The flat layout of `model`, with one bucket per shard.
+        shards: For each shard of this rank, by index: its 1-D values, which are updated in place, and the buffer that
+            holds its reduced gradient. Also an attribute.
+        scope: What the split requires of the optimizer.
+        norm_group: The ranks that hold all shards.
+
+    Raises:
+        StrategyError: If the optimizer does not support `scope`.
     """
 
-    def __init__(self, task: Task, flat: Tensor, gradient: Tensor, shapes: Sequence[torch.Size] | None = None) -> None:
-        self.gradient, param_shapes = gradient, [flat.shape] if shapes is None else list(shapes)
-        parameters = [nn.Parameter(view) for view in _unflatten(flat, param_shapes)]
-        for parameter, view in zip(parameters, _unflatten(gradient, param_shapes), strict=True):
-            parameter.grad = view
-        self.optimizer = task.build_optimizer(torch.nn.ParameterList(parameters))
-        if isinstance(self.optimizer, torch.optim.LBFGS) or (shapes is None and not _is_elementwise(self.optimizer)):
-            raise StrategyError(
-                f"{type(self.optimizer).__name__} does not update element by element; shards cannot be updated apart.\n"
-                "  use synchronous, or parameter_server:partition=tensors where whole tensors are enough for it"
-            )
+    def __init__(
+        self,
+        task: Task,
+        model: nn.Module,
+        layout: BucketLayout,
+        shards: Mapping[int, tuple[Tensor, Tensor]],
+        scope: OptimizerScope,
+        norm_group: dist.ProcessGroup | None = None,
+    ) -> None:
+        super().__init__(task, model, norm_group=norm_group)
+        require_scope(self.optimizer, scope, "this strategy")
+        self.shards, self.scaler = shards, None  # `TaskBackward` reports an overflow as unused parameters
+        self._slices = dict(_slice_parameters(model, layout, shards))
+        replacements: dict[nn.Parameter, list[nn.Parameter]] = {}
+        for part in self._all_slices():
+            source = self._named_parameters[part.source_name]
+            replacements.setdefault(source, []).append(part.parameter)
+            if source in self.optimizer.state:  # Adagrad creates its state in the constructor
+                self.optimizer.state[part.parameter] = part.select_state(self.optimizer.state[source])
+        self.replace_parameters(replacements)
+        self._named_parameters = {part.name: part.parameter for part in self._all_slices()}
+        self._group_index = {p: k for k, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
 
-    def apply(self, lr_scale: float = 1.0) -> None:
-        """Take an optimizer step with `gradient`, multiplying the learning rate by `lr_scale`."""
-        groups = self.optimizer.param_groups if lr_scale != 1 else []
-        base_lrs: list[Any] = [group.get("lr") for group in groups]
-        for group, lr in zip(groups, base_lrs, strict=True):
-            group["lr"] = lr * lr_scale
+    def _all_slices(self) -> Iterator[_ParameterSlice]:
+        return itertools.chain.from_iterable(self._slices.values())
+
+    def load_gradients(self) -> None:
+        """Set the slices' gradients from the buffers, or to None where no worker used the parameter."""
+        for shard in self.shards:
+            self._load_shard_gradients(shard)
+
+    def _load_shard_gradients(self, shard: int) -> None:
+        slices, (_, gradient) = self._slices[shard], self.shards[shard]
+        with uncharged():  # the first element rules out most slices, with one device synchronization for all
+            firsts = [1] * len(slices) if gradient.is_meta else gradient[[part.offset for part in slices]].tolist()
+        for part, first in zip(slices, firsts, strict=True):
+            may_be_unused = first == 0 and math.copysign(1, first.real) < 0
+            part.parameter.grad = None if may_be_unused and is_unused(part.gradient) else part.gradient
+
+    def apply(self, lr_factor: float = 1.0) -> None:
+        """Clip the gradients and update all shards, with `lr_factor` times the learning rates. See also `advance`."""
+        self.load_gradients()
+        self.clip()
+        self._multiply_learning_rates(lr_factor)
+        self.update()
+        self._multiply_learning_rates(1 / lr_factor)
+
+    def apply_to_shard(self, shard: int) -> None:
+        """Update one shard. This is only correct if there is no `whole_gradient_reason`."""
+        self._load_shard_gradients(shard)
+        groups, parameters = self.optimizer.param_groups, [part.parameter for part in self._slices[shard]]
+        self.optimizer.param_groups = [
+            {**group, "params": [p for p in parameters if self._group_index.get(p) == index]}
+            for index, group in enumerate(groups)
+        ]
         self.optimizer.step()
-        for group, lr in zip(groups, base_lrs, strict=True):
-            group["lr"] = lr
-
-    def state_dict(self) -> dict[str, Any]:
-        return self.optimizer.state_dict()
+        self.optimizer.param_groups = groups
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.optimizer.load_state_dict(state)
+        """Load the result of `state_dict` or of `merge_shard_states`."""
+        saved = state["state"]
+        if state.get("merged"):
+            parts = [part for part in self._all_slices() if part.source_name in saved]
+            saved = {part.name: part.select_state(saved[part.source_name]) for part in parts}
+        groups = zip(state["param_groups"], self.state_dict()["param_groups"], strict=True)
+        param_groups = [{**group, "params": own["params"]} for group, own in groups]
+        super().load_state_dict({**state, "state": saved, "param_groups": param_groups})
+        # A group without a slice here must keep up too, because a resize may take its hyperparameters from this rank.
+        for group, options in zip(self.optimizer.param_groups, param_groups, strict=True):
+            if not group["params"]:
+                group.update(options, **({"param_names": []} if "param_names" in group else {}))
 
 
-def reshard_evenly(states: Sequence[dict[str, Any] | None], index: int, num_shards: int) -> dict[str, Any]:
-    """Return the optimizer state of shard `index` after resharding into `num_shards` even shards.
-
-    Per-element state is concatenated and split again. Scalar state, such as the step count, is replicated.
-
-    Args:
-        states: `ShardOptimizer.state_dict()` of each old shard in order, or None for an empty shard.
-    """
-    nonempty = [state for state in states if state is not None]
-    new_state: dict[str, Any] = {}
-    for name, value in nonempty[0]["state"].get(0, {}).items():
-        if not isinstance(value, Tensor) or value.dim() == 0:
-            new_state[name] = value
-            continue
-        if value.dim() != 1:
-            raise StrategyError(f"{name!r}, which the optimizer keeps, is not one number for each element of a shard")
-        full = torch.cat([state["state"][0][name] for state in nonempty])
-        offsets = even_split_offsets(full.numel(), num_shards)
-        new_state[name] = full[offsets[index] : offsets[index + 1]].clone()
-    return {**nonempty[0], "state": {0: new_state} if new_state else {}}
+def _slice_parameters(
+    model: nn.Module, layout: BucketLayout, shards: Mapping[int, tuple[Tensor, Tensor]]
+) -> Iterator[tuple[int, list[_ParameterSlice]]]:
+    """Yield each shard with its slices. A parameter that lies in one shard keeps its shape."""
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    numels, bounds = [parameter.numel() for parameter in layout.parameters], layout.slices()
+    starts = list(itertools.accumulate(numels, initial=0))
+    overlaps = overlapping_tensors(numels, [bound.stop - bound.start for bound in bounds])
+    for shard, buffers in shards.items():
+        slices = []
+        for index in (index for index in overlaps[shard] if numels[index]):
+            source, start, bound = layout.parameters[index], starts[index], bounds[shard]
+            span = slice(max(bound.start - start, 0), min(bound.stop - start, numels[index]))
+            offset, size = start + span.start - bound.start, span.stop - span.start
+            shape = source.shape if size == numels[index] else (size,)
+            values, gradient = (buffer[offset : offset + size].view(shape) for buffer in buffers)
+            slices.append(_ParameterSlice(source.shape, names[source], span, offset, nn.Parameter(values), gradient))
+        yield shard, slices
 
 
-def _unflatten(flat: Tensor, shapes: Sequence[torch.Size]) -> list[Tensor]:
-    """Split `flat` into views with the given shapes."""
-    parts = flat.split([shape.numel() for shape in shapes])
-    return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
+def merge_shard_states(states: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Merge the states of consecutive shards into one that a `ShardOptimizer` with any shards can load."""
+    parts: dict[str, list[dict[str, Any]]] = {}
+    for state in states:
+        for name, values in state["state"].items():
+            parts.setdefault(name.partition("[")[0], []).append(values)
 
+    def merge(values: list[Any]) -> Any:
+        return torch.cat(values) if isinstance(values[0], Tensor) and values[0].dim() else values[0]
 
-def _is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
-    # Third-party optimizers cannot be checked, so they are assumed to be elementwise.
-    is_builtin = type(optimizer).__module__.startswith("torch.optim")
-    return isinstance(optimizer, _ELEMENTWISE) or not is_builtin
+    merged = {name: {key: merge([part[key] for part in group]) for key in group[0]} for name, group in parts.items()}
+    return {**states[0], "state": merged, "merged": True}

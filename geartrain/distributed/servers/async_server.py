@@ -35,12 +35,13 @@ from torch import Tensor
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.exchange.sharded_optimizer import shard_layout
+from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, shard_layout
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Requirements, Roles, Strategy, TrainingEffect
+from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
@@ -109,6 +110,9 @@ class ServerOptimizer(Protocol):
     def apply(self, staleness: Sequence[int]) -> None:
         """Take one step with `gradient`, the mean of gradients with the given staleness values."""
 
+    def advance(self) -> None:
+        """Advance the learning rate schedule. Called once per global batch of received gradients."""
+
     def state_dict(self) -> dict[str, Any]: ...
 
     def load_state_dict(self, state: dict[str, Any]) -> None: ...
@@ -170,10 +174,12 @@ class AsyncServerStrategy(Strategy):
         """Return the server's policy. Raise `StrategyError` if the options do not suit `num_workers`."""
 
     @abstractmethod
-    def make_server_optimizer(
-        self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int
-    ) -> ServerOptimizer:
-        """Create the server's optimizer for `flat`, which holds tensors of the given shapes."""
+    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
+        """Create the server's update rule from the task's `optimizer`, whose only shard is the flat model."""
+
+    @property
+    def optimizer_scope(self) -> OptimizerScope | None:
+        return "model"
 
     def make_history(self, ctx: Context) -> ModelHistory | None:
         """Return a history of old models to compute gradients at, or None to use the latest."""
@@ -187,9 +193,9 @@ class AsyncServerStrategy(Strategy):
         config = self.server_config(ctx.num_workers)
         if ctx.role == "worker":
             return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_history(ctx))
-        _, layout, flat = build_flat_model(ctx, task)
-        shapes = [parameter.shape for parameter in layout.parameters]
-        return AsyncServerService(config, ctx, flat, self.make_server_optimizer(task, flat, shapes, ctx.num_workers))
+        model, layout, flat = build_flat_model(ctx, task)
+        optimizer = ShardOptimizer(task, model, layout, {0: (flat, torch.zeros_like(flat))}, "model")
+        return AsyncServerService(config, ctx, flat, self.make_server_optimizer(optimizer, ctx.num_workers))
 
 
 class AsyncServerClient:
@@ -241,9 +247,9 @@ class AsyncServerWorker(Worker):
     """
 
     def __init__(self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None = None) -> None:
-        self._ctx, self._task, self._history = ctx, task, history
+        self._ctx, self._history = ctx, history
         self.model, layout, self._flat = build_flat_model(ctx, task)
-        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
+        self._backward = TaskBackward(task, self.model, ctx.workers if grads_per_update == ctx.num_workers else None)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         self._scale, self._server = ctx.num_workers / grads_per_update, AsyncServerClient(ctx, self._flat)
         if history is not None:
@@ -254,7 +260,7 @@ class AsyncServerWorker(Worker):
         batch = batches.take().to(ctx.device)
         staleness = None if self._history is None else self._history.rewind(self._flat)
         scaled = Batch(batch.data, batch.num_samples, batch.weight * self._scale)
-        loss = forward_backward(self._task, self.model, scaled, self._buckets, self._nonfinite_flag)
+        loss = self._backward.run_into(self._buckets, scaled)
         self._server.push(self._buckets.flat_buffers[0])
         if self._history is not None:
             self._history.append(self._flat)
@@ -271,14 +277,16 @@ class AsyncServerWorker(Worker):
 
     def close(self) -> None:
         self._buckets.close()
+        self._backward.close()
         self._server.close()
 
     def state_dict(self) -> dict[str, Any]:
         history = None if self._history is None else self._history.state_dict()
-        return {"model": self.model.state_dict(), "past": history}
+        return {"model": self.model.state_dict(), "backward": self._backward.state_dict(), "past": history}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
+        self._backward.load_state_dict(state["backward"])
         if self._history is not None:
             self._history.load_state_dict(state["past"])
 
@@ -299,6 +307,7 @@ class AsyncServerService(Service):
         self._pushed = [torch.empty_like(flat) for _ in workers]
         self._replies = [flat if config.blocking else torch.empty_like(flat) for _ in workers]
         self._version, self._step, self._in_step = 0, 0, False
+        self._unscheduled = 0  # gradients since the schedule last advanced
         self._used, self._dropped = list[int](), list[int]()
         self._versions = [0 for _ in workers]
         self._training, self._waiting = set(workers), list[int]()
@@ -409,6 +418,10 @@ class AsyncServerService(Service):
         """Record a waiting worker's staleness in `log` and reply to it."""
         self._begin_step()
         log.append(staleness)
+        self._unscheduled += 1
+        if self._unscheduled >= self._ctx.num_workers - len(self._gone):
+            self._unscheduled = 0
+            self._optimizer.advance()
         self._waiting.remove(worker)
         self._versions[worker] = self._version  # Set before replying, so that a checkpoint sees the new version.
         if worker in self._gone:
@@ -455,12 +468,13 @@ class AsyncServerService(Service):
             "version": self._version,
             "versions": list(self._versions),
             "step": self._step,
+            "unscheduled": self._unscheduled,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._flat.copy_(state["flat"])
         self._optimizer.load_state_dict(state["update"])
-        self._version, self._step = state["version"], state["step"]
+        self._version, self._step, self._unscheduled = state["version"], state["step"], state["unscheduled"]
         if len(state["versions"]) == len(self._versions):
             self._versions = list(state["versions"])
         else:  # The worker count changed: treat all as up to date.

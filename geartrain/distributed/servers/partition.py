@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import itertools
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-import torch
 from torch import nn
 
-from geartrain.distributed.exchange.sharded_optimizer import PartitionMode, assign_tensors, shard_layout, shard_sizes
+from geartrain.distributed.exchange.sharded_optimizer import (
+    PartitionMode,
+    assign_tensors,
+    overlapping_tensors,
+    shard_layout,
+    shard_sizes,
+)
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
+from geartrain.training.core.optimizer_scope import OptimizerScope
 
 PartitionFn = Callable[[Sequence[int], int], "ServerPartition"]
 """Maps the element count of each tensor and the bytes per element to a `ServerPartition`."""
@@ -107,20 +112,15 @@ class ServerPartition:
         parameters = shard_layout(model, self.num_servers, self.mode).parameters
         return BucketLayout(parameters, tuple(itertools.accumulate(self.sizes, initial=0)))
 
-    def shapes(self, model: nn.Module, server: int) -> list[torch.Size] | None:
-        """Return the shapes of the tensors on `server`, or None if the partition splits tensors."""
-        if self.mode == "even":
-            return None
-        parameters = trainable_parameters(model)
-        return [parameters[index].shape for index in assign_tensors(len(parameters), self.num_servers)[server]]
+    @property
+    def optimizer_scope(self) -> OptimizerScope:
+        """What this partition requires of the optimizer."""
+        if len(self.sizes) == 1:
+            return "model"
+        return "tensor" if self.mode == "tensors" else "element"
 
     def overlapping_tensors(self, numels: Sequence[int]) -> list[Sequence[int]]:
         """Return, for each chunk, the indices of the tensors that overlap it."""
         if self.mode == "tensors":
             return list(assign_tensors(len(numels), self.num_servers))
-        ends = list(itertools.accumulate(numels, initial=0))
-        offsets = itertools.pairwise(itertools.accumulate(self.sizes, initial=0))
-        return [
-            range(bisect_right(ends, begin) - 1, bisect_left(ends, end)) if begin < end else []
-            for begin, end in offsets
-        ]
+        return list(overlapping_tensors(numels, self.sizes))

@@ -26,8 +26,10 @@ from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, add
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.distributed.servers.sync_server_cost import sync_server_step_cost
 from geartrain.training.authoring import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
-from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
+from geartrain.training.core.optimizer_scope import require_scope
+from geartrain.training.core.optimizer_step import lost_overlap_notes, whole_gradient_reason
+from geartrain.training.core.task_backward import TaskBackward
 
 _ChunkHandler = Callable[[int], list[dist.Work]]
 
@@ -49,6 +51,16 @@ class SyncServerStrategy(Strategy):
     def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
         """Partition tensors of `numels` elements, each `element_size` bytes, across the servers."""
 
+    def check_task(self, task: Task, num_workers: int) -> None:
+        model = task.build_model(0)
+        scope = ServerPartition.from_model(model, self.make_partition).optimizer_scope
+        require_scope(task.build_optimizer(model), scope, str(self))
+
+    def task_notes(self, task: Task) -> tuple[str, ...]:
+        if len(ServerPartition.from_model(task.build_model(0), self.make_partition).sizes) == 1:
+            return ()
+        return lost_overlap_notes(task, "updates and replies do not overlap with backward or with other pushes")
+
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         return (
             SyncServerWorker(ctx, task, self.make_partition)
@@ -69,9 +81,9 @@ class SyncServerWorker(Worker):
     """Worker that pushes gradients to synchronous servers and pulls new values, chunk by chunk."""
 
     def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
-        self._ctx, self._task = ctx, task
+        self._ctx = ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
+        self._backward = TaskBackward(task, self.model, ctx.workers)
         self._partition = partition = ServerPartition.from_model(self.model, partition_fn)
         self._rack = next(r for r in range(partition.num_racks) if ctx.rank in partition.workers(r, ctx.num_workers))
         layout = partition.layout(self.model)
@@ -79,8 +91,10 @@ class SyncServerWorker(Worker):
         # During backward the old values are still needed; after it the new ones are received into their place.
         self._new_params = torch.empty_like(self._flat) if partition.overlap else self._flat
         self._recv_views = [self._new_params[chunk] for chunk in layout.slices()]
-        self._buckets = GradientBuckets([layout], self._exchange, overlap=partition.overlap, in_order=False)
+        overlap = partition.overlap and self._backward.scaler is None
+        self._buckets = GradientBuckets([layout], self._exchange, overlap=overlap, in_order=False)
         self._works: list[dist.Work] = []
+        _norm_group(ctx, task, partition)
         self._control = _control_group(ctx)
 
     def _exchange(self, chunk: Bucket) -> None:
@@ -91,7 +105,7 @@ class SyncServerWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
-        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        loss = self._backward.run_into(self._buckets, batch)
         wait_all(self._works)
         self._works.clear()
         if self._new_params is not self._flat:
@@ -99,13 +113,15 @@ class SyncServerWorker(Worker):
         return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"model": self.model.state_dict()}
+        return {"model": self.model.state_dict(), "backward": self._backward.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
+        self._backward.load_state_dict(state["backward"])
 
     def close(self) -> None:
         self._buckets.close()
+        self._backward.close()
         end = torch.zeros(1, device=self._ctx.device)
         servers = range(self._ctx.num_workers, self._ctx.num_workers + self._partition.num_servers)
         wait_all([work for server in servers for work in post_send(end, server, self._control, _END)])
@@ -133,10 +149,11 @@ class SyncServerService(Service):
         }
         # The rack's sum is accumulated in its first worker's buffer.
         self._sums = {chunk: self._rack_sums(chunk) for chunk in self._owned}
-        shapes = partition.shapes(model, server)
-        self._optimizers = {
-            chunk: ShardOptimizer(task, self._values[chunk], self._pushed[chunk][0], shapes) for chunk in self._owned
-        }
+        shards = {chunk: (self._values[chunk], self._pushed[chunk][0]) for chunk in self._owned}
+        norm_group = _norm_group(ctx, task, partition)
+        self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_scope, norm_group)
+        self._needs_all_gradients = whole_gradient_reason(task, self._optimizer.optimizer) is not None
+        self._num_summed = 0  # chunks in this step, owned or relayed
         self._events, self._control = ctx.queue(), _control_group(ctx)
 
     def _rack_sums(self, chunk: int) -> list[Tensor]:
@@ -183,13 +200,32 @@ class SyncServerService(Service):
         """Sum over the rack's workers, then over the racks; update, and send the new values."""
         add_in_order(self._pushed[chunk], into=0)
         add_in_order(self._sums[chunk], into=self._rack)
-        self._optimizers[chunk].apply()
+        if self._needs_all_gradients:
+            return self._count_summed_chunk()
+        self._optimizer.apply_to_shard(chunk)
+        return self._count_summed_chunk() + self._send_values(chunk)
+
+    def _count_summed_chunk(self) -> list[dist.Work]:
+        """After the step's last chunk, apply a delayed update and advance the schedule.
+
+        Relayed chunks count too: their owners need them before they can join the all-reduce of the norm.
+        """
+        self._num_summed = (self._num_summed + 1) % len(self._values)
+        if self._num_summed:
+            return []
+        delayed = self._owned if self._needs_all_gradients else []
+        if delayed:
+            self._optimizer.apply()
+        self._optimizer.advance()
+        return [work for chunk in delayed for work in self._send_values(chunk)]
+
+    def _send_values(self, chunk: int) -> list[dist.Work]:
         remote_servers = [self._server(chunk, rack) for rack in self._other_racks]
         return self._send(self._values[chunk], remote_servers, _pull_tag(chunk)) + self._send_to_workers(chunk)
 
     def _forward_sum(self, chunk: int) -> list[dist.Work]:
         add_in_order(self._pushed[chunk], into=0)
-        return self._send(self._pushed[chunk][0], [self._owner(chunk)], _push_tag(chunk))
+        return self._send(self._pushed[chunk][0], [self._owner(chunk)], _push_tag(chunk)) + self._count_summed_chunk()
 
     def _send_to_workers(self, chunk: int) -> list[dist.Work]:
         return self._send(self._values[chunk], self._workers, _pull_tag(chunk))
@@ -224,7 +260,7 @@ class SyncServerService(Service):
         owned = sorted(self._owned)
         return {
             "shard": torch.cat([self._values[chunk] for chunk in owned]) if owned else torch.empty(0),
-            "updates": [self._optimizers[chunk].state_dict() for chunk in owned],
+            "update": self._optimizer.state_dict(),
             "step": self._step,
         }
 
@@ -235,8 +271,7 @@ class SyncServerService(Service):
             owned, state["shard"].split([self._partition.sizes[chunk] for chunk in owned]), strict=True
         ):
             self._values[chunk].copy_(values)
-        for chunk, optimizer_state in zip(owned, state["updates"], strict=True):
-            self._optimizers[chunk].load_state_dict(optimizer_state)
+        self._optimizer.load_state_dict(state["update"])
 
 
 def _push_tag(chunk: int) -> int:
@@ -254,3 +289,9 @@ def _control_group(ctx: Context) -> dist.ProcessGroup:
     group = ctx.group(range(ctx.world_size))
     assert group is not None, "every rank is in it"
     return group
+
+
+def _norm_group(ctx: Context, task: Task, partition: ServerPartition) -> dist.ProcessGroup | None:
+    """Create the group of the servers that own chunks, if the task clips gradients. Call on all ranks."""
+    owners = sorted({ctx.num_workers + partition.owner(chunk) for chunk, size in enumerate(partition.sizes) if size})
+    return ctx.group(owners) if task.max_grad_norm is not None and len(owners) > 1 else None

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import TransferSpec
-from geartrain.distributed.exchange.sharded_optimizer import assign_tensors, shard_sizes
+from geartrain.distributed.exchange.sharded_optimizer import shard_sizes
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ComputeModel
@@ -133,8 +133,11 @@ def _exchange_times(
 
     free_at.clear()
     served, server_time = {}, {}
+    tensors = partition.overlapping_tensors([parameter.numel for parameter in workload.parameters])
     for chunk, owner in owners.items():
-        server_time[chunk] = _chunk_update_time(partition, chunk, workload, placement, compute_model)
+        server_time[chunk] = _chunk_update_time(
+            partition, chunk, len(tensors[chunk]), workload, placement, compute_model
+        )
         served[chunk] = free_at[owner] = (
             max(free_at[owner], *(arrival_times[chunk, rack] for rack in racks)) + server_time[chunk]
         )
@@ -169,13 +172,16 @@ def _arrival_times(
 
 
 def _chunk_update_time(
-    partition: ServerPartition, chunk: int, workload: Workload, placement: Placement, compute_model: ComputeModel
+    partition: ServerPartition,
+    chunk: int,
+    tensors: int,
+    workload: Workload,
+    placement: Placement,
+    compute_model: ComputeModel,
 ) -> float:
     """Return the seconds the owner takes to sum a chunk's gradients and update it."""
     server, numel = partition.owner(chunk), partition.sizes[chunk]
-    rank, tensors = placement.num_workers + server, 1
-    if partition.mode == "tensors":
-        tensors = len(assign_tensors(len(workload.parameters), partition.num_servers)[server])
+    rank = placement.num_workers + server
     adds = len(partition.workers(partition.rack_of(server), placement.num_workers)) + partition.num_racks - 2
     add_time = adds * cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
     return add_time + cost_terms.update_time(placement, rank, numel, tensors, workload, compute_model)

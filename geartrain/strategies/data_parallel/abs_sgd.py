@@ -33,10 +33,10 @@ from geartrain.training.checkpoint.resharding import reshard_residuals
 from geartrain.training.core.backward import (
     find_nonfinite_flag_param,
     static_graph_region,
-    step_optimizer,
     weighted_backward,
 )
 from geartrain.training.core.buckets import assign_buckets, trainable_parameters
+from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
 
 
@@ -107,6 +107,12 @@ class ABSSGD(Strategy):
             raise StrategyError(
                 f"abs_sgd: max_microbatches={self.max_microbatches} is less than "
                 f"min_microbatches={self.min_microbatches}; give {self.min_microbatches} or more"
+            )
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if task.autocast == torch.float16:
+            raise StrategyError(
+                f"{self.name} cannot skip a round that overflows in float16; use autocast=torch.bfloat16"
             )
 
     def bind(self, ctx: Context, task: Task) -> Worker:
@@ -204,8 +210,8 @@ class _GradientAccumulator:
             parameter.grad = view
 
     def divide(self) -> None:
-        """Divide the gradient sums by the number of samples."""
-        count = self.count.clone()
+        """Divide the gradient sums by the number of loss items, which may be zero."""
+        count = self.count.clamp(min=torch.finfo(self.count.dtype).tiny)
         for flat in self.flats:
             flat.div_(count.to(flat.dtype))
 
@@ -222,11 +228,9 @@ class _ABSSGDWorker(Worker):
         parameters = trainable_parameters(self.model)
         self._check_types(parameters)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
-        self._optimizer = task.build_optimizer(torch.nn.ParameterList(parameters))
-        for group in self._optimizer.param_groups:
-            group["lr"] *= strategy.lr_scale
+        self._optimizer = OptimizerStep(task, self.model, lr_scale=strategy.lr_scale)
         self._accumulating, self._in_flight = _GradientAccumulator(parameters), _GradientAccumulator(parameters)
-        self._samples, self._has_gradients = 0, False  # samples accumulated; whether any are unsent
+        self._items, self._has_gradients = 0.0, False  # loss items accumulated; whether any are unsent
         self._vote = torch.zeros(2, dtype=torch.float32, device=ctx.device)  # [samples, at its limit]
         if ctx.meta and strategy.target_batch is not None:
             raise StrategyError(
@@ -260,9 +264,9 @@ class _ABSSGDWorker(Worker):
     def _send(self) -> None:
         """Start all-reducing the previous round's gradients, and accumulate into the other buffer."""
         self._accumulating, self._in_flight = self._in_flight, self._accumulating
-        self._in_flight.count.fill_(self._samples)
+        self._in_flight.count.fill_(self._items)
         self._accumulating.reset()
-        self._samples = 0
+        self._items = 0.0
         for flat in self._in_flight.flats if self._queues else ():
             self._queues[0].start(flat)
 
@@ -272,25 +276,27 @@ class _ABSSGDWorker(Worker):
         self._accumulating.install()
         while not ended:
             if count < strategy.max_microbatches:
-                loss = self._run_microbatch(batches)
+                loss, items = self._run_microbatch(batches)
                 # item() synchronizes with the device. Otherwise the host would run ahead and queue too many
                 # micro-batches.
-                total += 0.0 if self._ctx.meta else loss.item()
+                total += 0.0 if self._ctx.meta else loss.item() * items
+                self._items += items
                 count += 1
             vote_pending, ended = self._poll_round_end(count, vote_pending)
-        self._samples, self._has_gradients = count * strategy.microbatch_size, True
-        return None if self._ctx.meta else total / count, self._samples
+        self._has_gradients = True
+        return None if self._ctx.meta else total / (self._items or 1), count * strategy.microbatch_size
 
-    def _run_microbatch(self, batches: Batches) -> Tensor:
-        """Accumulate the gradients of one micro-batch and return its mean loss."""
+    def _run_microbatch(self, batches: Batches) -> tuple[Tensor, float]:
+        """Accumulate the gradients of one micro-batch and return its mean loss and its number of items."""
         size = self._strategy.microbatch_size
         batch = batches.take(size).to(self._ctx.device)
         with static_graph_region(self._task, self.model, batch):
-            loss = self._task.compute_loss(self.model, batch).mean
-            weighted_backward(loss, size)
-        detached = loss.detach()
+            loss = self._task.compute_loss(self.model, batch)
+            items = size if loss.items is None else loss.items
+            weighted_backward(loss.mean, items)
+        detached = loss.mean.detach()
         self._accumulating.flag_nonfinite(self._nonfinite_flag, detached - detached)
-        return detached
+        return detached, items
 
     def _poll_round_end(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
         """Advance the vote on ending the round. Return (vote is pending, round has ended).
@@ -323,7 +329,7 @@ class _ABSSGDWorker(Worker):
         """Take an optimizer step with the mean of the all-reduced gradients."""
         self._in_flight.divide()
         self._in_flight.install()
-        step_optimizer(self._task, self._optimizer)
+        self._optimizer.step()
 
     def finish(self) -> None:
         """All-reduce and apply the gradients of the final round."""
@@ -338,7 +344,7 @@ class _ABSSGDWorker(Worker):
             "model": self.model.state_dict(),
             "optimizer": self._optimizer.state_dict(),
             "sums": self._accumulating.flats,
-            "samples": self._samples,
+            "items": self._items,
             "begun": self._has_gradients,
         }
 
@@ -347,7 +353,7 @@ class _ABSSGDWorker(Worker):
         self._optimizer.load_state_dict(state["optimizer"])
         for flat, saved in zip(self._accumulating.flats, state["sums"], strict=True):
             flat.copy_(saved)
-        self._samples, self._has_gradients = state["samples"], state["begun"]
+        self._items, self._has_gradients = state["items"], state["begun"]
 
     def close(self) -> None:
         for queue in self._queues:

@@ -263,6 +263,11 @@ class _GainMeter:
             squares = self._squares.take(factor)
             self._total = squares if self._total is None else self._total + squares
 
+    def rescale(self, factor: float) -> None:
+        """Multiply the weights of the backward passes recorded so far by `factor`."""
+        if self._total is not None:
+            self._total *= factor
+
     def start(self) -> None:
         """Start all-reducing the squared norms, after the last backward pass of the step."""
         if self._total is not None and self._ctx.num_workers > 1:
@@ -309,7 +314,10 @@ class _AdaScaleHooks(GradientSyncHooks):
         return self._meter.gain.progress
 
     def after_microbatch(self, weight: float) -> None:
-        self._meter.backward_ended(self._meter.batches / weight)  # the gradient at hand is w_j g_j
+        self._meter.backward_ended(self._meter.batches / (weight or 1))  # the gradient at hand is w_j g_j
+
+    def on_gradients_rescaled(self, factor: float) -> None:
+        self._meter.rescale(factor)
 
     def after_backward(self) -> None:
         if not self._loop.is_task_loop:

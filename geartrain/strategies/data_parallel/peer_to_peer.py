@@ -16,7 +16,8 @@ from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Place
 from geartrain.distributed.exchange.sharded_optimizer import (
     ShardOptimizer,
     add_in_order,
-    reshard_evenly,
+    merge_shard_states,
+    overlapping_tensors,
     shard_layout,
     shard_sizes,
 )
@@ -39,8 +40,9 @@ from geartrain.training.authoring import (
     TrainingLoop,
     Worker,
 )
-from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
+from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.task_backward import TaskBackward
 
 MAX_PAIRWISE_WORKERS = 1000
 """Most workers for which each message is estimated separately. A million messages take seconds."""
@@ -93,6 +95,10 @@ class PeerToPeer(Strategy):
     kind: Literal["sharded", "broadcast"] = "sharded"
     sends: Literal["one_at_a_time", "all_at_once"] = "one_at_a_time"
 
+    @property
+    def optimizer_scope(self) -> OptimizerScope | None:
+        return "element" if self.kind == "sharded" else None
+
     def bind(self, ctx: Context, task: Task) -> Worker:
         if self.kind == "sharded":
             return _ShardedWorker(self, ctx, task)
@@ -116,8 +122,7 @@ class PeerToPeer(Strategy):
         if self.kind == "broadcast":
             return states[0]
         old_states = list(states)
-        update = reshard_evenly([state["update"] for state in old_states], rank, num_workers)
-        return {"model": old_states[0]["model"], "update": update}
+        return {**old_states[0], "update": merge_shard_states([state["update"] for state in old_states])}
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
@@ -132,9 +137,10 @@ class PeerToPeer(Strategy):
         shards = shard_sizes([workload.num_parameters], workers, "even")
         gradients = self._all_to_all_time(placement, lambda source, target: shards[target] * element)
         parameters = self._all_to_all_time(placement, lambda source, target: shards[source] * element)
+        tensors = overlapping_tensors([parameter.numel for parameter in workload.parameters], shards)
         update_seconds = max(
             (workers - 1) * cost_terms.reduce_time(placement, rank, shard, workload, compute_model)
-            + cost_terms.update_time(placement, rank, shard, 1, workload, compute_model)
+            + cost_terms.update_time(placement, rank, shard, len(tensors[rank]), workload, compute_model)
             for rank, shard in enumerate(shards)
         )
         total, num_nonempty = sum(shards), sum(shard > 0 for shard in shards)
@@ -218,12 +224,12 @@ def _exchange(
 
 
 class _ShardedWorker(Stateful, Worker):
-    saved = ("model", "_update")
+    saved = ("model", "_update", "_backward")
 
     def __init__(self, strategy: PeerToPeer, ctx: Context, task: Task) -> None:
-        self._strategy, self._ctx, self._task = strategy, ctx, task
+        self._strategy, self._ctx = strategy, ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
+        self._backward = TaskBackward(task, self.model, ctx.workers)
         layout = shard_layout(self.model, ctx.num_workers, "even")
         flat = flatten_parameters(layout)
         self._shards = [flat[part] for part in layout.slices()]
@@ -233,22 +239,24 @@ class _ShardedWorker(Stateful, Worker):
         self._gradients = [bucket.flat for bucket in self._buckets.buckets]
         self._received = [torch.empty_like(local_shard) for _ in range(ctx.num_workers)]
         self._received[ctx.rank] = self._gradients[ctx.rank]
-        self._update = ShardOptimizer(task, local_shard, self._received[ctx.rank]) if local_shard.numel() else None
+        shards = {ctx.rank: (local_shard, self._received[ctx.rank])}
+        self._update = ShardOptimizer(task, self.model, layout, shards, "element", ctx.workers)
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
         batch = batches.take().to(ctx.device)
-        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        loss = self._backward.run_into(self._buckets, batch)
         _exchange(self._strategy, ctx.workers, self._gradients, self._received, _GRADIENT_TAG)
-        if self._update is not None:
-            add_in_order(self._received, into=ctx.rank)
-            self._update.apply()
+        add_in_order(self._received, into=ctx.rank)
+        self._update.apply()
+        self._update.advance()
         local_shard = [self._shards[ctx.rank]] * ctx.num_workers
         _exchange(self._strategy, ctx.workers, local_shard, self._shards, _PARAMETER_TAG)
         return StepResult(None if ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def close(self) -> None:
         self._buckets.close()
+        self._backward.close()
 
 
 class _BroadcastExchange(BucketExchange):

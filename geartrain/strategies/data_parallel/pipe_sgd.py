@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import torch.distributed as dist
+
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
@@ -101,6 +103,9 @@ class _PipeSGDHooks(StepHooks):
         self._sent, self._next = FlatAllReduce(ctx, self._parameters), FlatAllReduce(ctx, self._parameters)
         self._in_flight = False
 
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        return ctx.group(range(ctx.num_workers))  # counts must not queue behind the gradients in flight
+
     def after_backward(self) -> None:
         self._next.pack_gradients()
         self._sent.wait()
@@ -122,6 +127,7 @@ class _PipeSGDHooks(StepHooks):
             self._sent.wait()
             self._install_gradients()
             self._in_flight = False
+            self._loop.clip_gradients()
             self._loop.optimizer.step()
 
     def state_dict(self) -> dict[str, Any]:

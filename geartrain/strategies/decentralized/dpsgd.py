@@ -294,6 +294,9 @@ class _DPSGDHooks(GradientSyncHooks):
         """Return the model as flat tensors that are sent and modified in place."""
         return [flatten_parameters(layout) for layout in layouts]
 
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        return self._replica_group.members
+
     def before_forward(self) -> None:
         if self._overlaps:
             self._send()

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.resource_limits import MAX_INT_OPTION
@@ -247,6 +248,9 @@ class _StreamsHooks(GradientSyncHooks):
         if not self._strategy.rounds:
             return make_grad_reducer(self._ctx, "native", overlap=False)
         return _ConsensusExchange(self._ctx, self._strategy.graph, self._strategy.rounds)
+
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        return None if self._models_differ else ctx.workers
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         self._step += 1

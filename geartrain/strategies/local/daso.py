@@ -230,6 +230,9 @@ class _DASOHooks(GradientSyncHooks):
         self._average_start_step = 0  # the step after which the last average began
         self._placement_changed = False  # whether the workers were in other machines when their state was saved
 
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        return self._average.local_group
+
     def observe(self, loss: Tensor) -> None:
         if self._strategy.steps_per_epoch:
             self._loss = loss.detach() + (0.0 if self._loss is None else self._loss)

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer
 from geartrain.distributed.servers.async_server import (
     AsyncServerConfig,
     AsyncServerStrategy,
@@ -102,10 +103,11 @@ class APAM(AsyncServerStrategy):
     def make_history(self, ctx: Context) -> ModelHistory | None:
         return ModelHistory(self.max_delay, ctx.rng("delays")) if self.max_delay else None
 
-    def make_server_optimizer(
-        self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int
-    ) -> ServerOptimizer:
-        return AdaptiveUpdate(self, flat)
+    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
+        return _ScheduledAdaptiveUpdate(self, optimizer)
+
+    def task_notes(self, task: Task) -> tuple[str, ...]:
+        return (f"the task's optimizer and its parameter groups are replaced by {self.rule} with lr={self.lr:g}",)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
@@ -135,29 +137,29 @@ class AdaptiveUpdate(Stateful):
 
     saved = ("_k", "m", "v", "vhat")
 
-    def __init__(self, strategy: APAM, flat: Tensor) -> None:
+    def __init__(self, strategy: APAM, flat: Tensor, gradient: Tensor | None = None) -> None:
         self._strategy, self._x, self._k = strategy, flat, 0
-        self.gradient = torch.zeros_like(flat)
+        self.gradient = torch.zeros_like(flat) if gradient is None else gradient
         self.m, self.v, self.vhat = (torch.zeros_like(flat) for _ in range(3))
 
-    def apply(self, staleness: Sequence[int] = ()) -> None:
-        """Update the parameters with `gradient`. The rule ignores `staleness`."""
+    def apply(self, lr_factor: float = 1.0) -> None:
+        """Update the parameters with `gradient`, at `lr_factor` times the learning rate."""
         s, g = self._strategy, self.gradient
         self._k += 1
         if s.weight_decay:
             g = g.add(self._x, alpha=s.weight_decay)
         if s.rule == "sgd":
-            self._x.add_(g, alpha=-self._alpha())
+            self._x.add_(g, alpha=-lr_factor * self._alpha())
             return
         self.m.lerp_(g, 1 - s.beta1)
         if s.rule == "momentum":
-            self._x.add_(self.m, alpha=-self._alpha())
+            self._x.add_(self.m, alpha=-lr_factor * self._alpha())
             return
         self.v.mul_(s.beta2).addcmul_(g, g, value=1 - s.beta2)
         if s.rule == "amsgrad":
             torch.maximum(self.vhat, self.v, out=self.vhat)
         second = self.vhat if s.rule == "amsgrad" else self.v
-        self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-self._alpha())
+        self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-lr_factor * self._alpha())
 
     def _alpha(self) -> float:
         s, k = self._strategy, self._k
@@ -166,3 +168,23 @@ class AdaptiveUpdate(Stateful):
             return alpha
         second = 1.0 if s.rule == "momentum" else math.sqrt(1 - s.beta2**k)
         return alpha * second / (1 - s.beta1**k)
+
+
+class _ScheduledAdaptiveUpdate(Stateful):
+    """Applies `AdaptiveUpdate` with the task's gradient clipping and the shape of its schedule."""
+
+    saved = ("_rule", "_task_optimizer")
+
+    def __init__(self, strategy: APAM, task_optimizer: ShardOptimizer) -> None:
+        flat, self.gradient = task_optimizer.shards[0]
+        self._rule, self._task_optimizer = AdaptiveUpdate(strategy, flat, self.gradient), task_optimizer
+
+    def apply(self, staleness: Sequence[int]) -> None:
+        optimizer = self._task_optimizer
+        optimizer.load_gradients()
+        if any(parameter.grad is not None for parameter in optimizer.parameters):  # none after a float16 overflow
+            optimizer.clip()
+            self._rule.apply(optimizer.lr_factor)
+
+    def advance(self) -> None:
+        self._task_optimizer.advance()

@@ -6,9 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-import torch
-from torch import Tensor
-
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer
@@ -20,7 +17,7 @@ from geartrain.distributed.servers.async_server import (
 )
 from geartrain.distributed.servers.async_server_cost import async_server_step_cost
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.authoring import Count, Equivalence, Stateful, StrategyError, Task
+from geartrain.training.authoring import Count, Equivalence, Stateful, StrategyError
 from geartrain.training.core.strategy import Paper
 
 
@@ -92,10 +89,7 @@ class AsyncSGD(AsyncServerStrategy):
         )
         return serving.check(self, num_workers)
 
-    def make_server_optimizer(
-        self, task: Task, flat: Tensor, shapes: Sequence[torch.Size], num_workers: int
-    ) -> ServerOptimizer:
-        optimizer = ShardOptimizer(task, flat, torch.zeros_like(flat), shapes)
+    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
         return _StalenessScaledUpdate(self, optimizer, self.server_config(num_workers).staleness_bound(num_workers))
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -139,11 +133,14 @@ class _StalenessScaledUpdate(Stateful):
 
     def __init__(self, strategy: AsyncSGD, optimizer: ShardOptimizer, max_staleness: int) -> None:
         self._strategy, self._optimizer, self._max_staleness, self._updates = strategy, optimizer, max_staleness, 0
-        self.gradient = optimizer.gradient
+        _, self.gradient = optimizer.shards[0]
 
     def apply(self, staleness: Sequence[int]) -> None:
         self._updates += 1
         self._optimizer.apply(self._lr_factor(max(staleness)))
+
+    def advance(self) -> None:
+        self._optimizer.advance()
 
     def _lr_factor(self, oldest: int) -> float:
         """Return the learning rate multiplier alpha_t / alpha_0."""

@@ -37,9 +37,10 @@ from geartrain.training.authoring import (
     TrainingLoop,
     Worker,
 )
-from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward, step_optimizer
-from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
+from geartrain.training.core.buckets import GradientBuckets, clear_unused_gradients, flatten_parameters
+from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
+from geartrain.training.core.task_backward import TaskBackward
 
 _SERVING = AsyncServerConfig(grads_per_update=1)
 
@@ -150,20 +151,23 @@ class _AddDeltaUpdate(Stateful):
     def apply(self, staleness: Sequence[int]) -> None:
         self._flat.add_(self.gradient)
 
+    def advance(self) -> None:
+        """Do nothing: the workers follow the schedule."""
+
 
 class _HogwildWorker(Stateful, Worker):
     """Trains the machine's shared model without locks. Its first worker also talks to the server."""
 
-    saved = ("model", "_optimizer", "_pulled", "_steps")
+    saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
 
     def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, machine: dist.ProcessGroup) -> None:
-        self._ctx, self._task, self._machine, self._period = ctx, task, machine, strategy.period
+        self._ctx, self._machine, self._period = ctx, machine, strategy.period
         self.model, layout, flat = build_flat_model(ctx, task)
         self._shared = flatten_parameters(layout, out=ctx.node_shared_tensor(flat))
         self._is_leader, self._pulled = machine.rank() == 0, flat  # `_pulled` is u0, used by the leader
-        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
+        self._backward = TaskBackward(task, self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
-        self._optimizer = task.build_optimizer(self.model)
+        self._optimizer = OptimizerStep(task, self.model)
         self._server = AsyncServerClient(ctx, self._shared)
         self._steps, self._begun = 0, False
 
@@ -172,9 +176,10 @@ class _HogwildWorker(Stateful, Worker):
             self._node_barrier()  # wait until all have initialized the shared memory
             self._begun = True
         batch = batches.take().to(self._ctx.device)
-        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        loss = self._backward.run_into(self._buckets, batch)
         self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
-        step_optimizer(self._task, self._optimizer)
+        clear_unused_gradients(self._buckets.locally_unused)
+        self._optimizer.step()
         self._ctx.clock.sleep(0.0)
         self._steps += 1
         if self._steps % self._period == 0:
@@ -213,4 +218,5 @@ class _HogwildWorker(Stateful, Worker):
 
     def close(self) -> None:
         self._buckets.close()
+        self._backward.close()
         self._server.close()

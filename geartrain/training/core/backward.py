@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from contextlib import AbstractContextManager, nullcontext
-from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -13,19 +12,10 @@ from torch.optim import Optimizer
 from geartrain.common.torch_compat import run_backward
 from geartrain.perf.capture.accounting import charge, repeated_region, uncharged
 from geartrain.perf.compute.offload import host_update_cost
-from geartrain.training.core.buckets import GradientBuckets
 from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
-
-
-class GradientSink(Protocol):
-    """Receives the gradients of a backward pass: `GradientBuckets` or an object that wraps them."""
-
-    def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None: ...
-
-    def flush(self) -> None: ...
 
 
 def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "") -> AbstractContextManager[None]:
@@ -66,39 +56,6 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
         )
     if param_bytes:
         charge(host_update_cost(param_bytes, state_multiplier or 0.0))
-
-
-def forward_backward(
-    task: Task, model: nn.Module, batch: Batch, buckets: GradientBuckets, nonfinite_flag: nn.Parameter
-) -> BatchLoss:
-    """Run forward and backward, leaving this worker's weighted gradient in `buckets`.
-
-        g_i = weight_i * d(mean loss of worker i)/dw
-
-    The sum of `g_i` over workers is the gradient of the mean loss over the global batch.
-
-    Args:
-        nonfinite_flag: Parameter whose gradient signals a non-finite loss to all workers; see
-            `find_nonfinite_flag_param`.
-
-    Returns:
-        The detached loss of this worker's samples.
-    """
-    buckets.begin_step()
-    with static_graph_region(task, model, batch):
-        loss = task.compute_loss(model, batch)
-        backward_into_buckets(loss.mean, loss.weight, buckets, nonfinite_flag)
-    return loss.detach()
-
-
-def backward_into_buckets(loss: Tensor, weight: float, buckets: GradientSink, nonfinite_flag: nn.Parameter) -> Tensor:
-    """Run the backward half of `forward_backward` and return the detached loss."""
-    # loss - loss is 0, or NaN if the loss is not finite. Adding it to the gradient element that `is_nonfinite` checks
-    # stops all workers in the same step, without reading the value or sending an extra message.
-    buckets.flag_nonfinite(nonfinite_flag, loss.detach() - loss.detach())
-    weighted_backward(loss, weight)
-    buckets.flush()
-    return loss.detach()
 
 
 def weighted_backward(loss: Tensor, weight: float) -> None:

@@ -5,8 +5,12 @@ copied there as soon as autograd produces it, and `p.grad` becomes a view. That 
 packed or unpacked later. (Zeroing the buffer and letting autograd accumulate into it would touch every gradient twice
 as often.)
 
-A bucket is ready once post-accumulate hooks have fired for all parameters that overlap it. Unused parameters get zero
-gradients, and their buckets are flushed at the end of backward.
+A bucket is ready once post-accumulate hooks have fired for all parameters that overlap it. The buckets of unused
+parameters are flushed at the end of backward.
+
+PyTorch's optimizers skip a parameter without a gradient, but apply weight decay and momentum to one with a zero
+gradient. To tell them apart without another message, a missing gradient is stored as negative zeros, and real zeros are
+made positive. In IEEE 754 a sum is negative zero only if all its terms are; see `is_unused`.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.accounting import outside_repeated_region
+from geartrain.perf.capture.accounting import outside_repeated_region, uncharged
 from geartrain.perf.capture.meta_ops import copy_or_charge
 
 
@@ -75,6 +79,21 @@ def find_nonfinite_flag_param(model: nn.Module) -> nn.Parameter:
     This traverses the model, so cache the result.
     """
     return [parameter for parameter in trainable_parameters(model) if parameter.numel()][-1]
+
+
+def is_unused(gradient: Tensor) -> bool:
+    """Return whether no rank contributed to `gradient`, which is a part of a reduced bucket."""
+    if gradient.is_meta or gradient.is_complex():
+        return False
+    with uncharged():
+        return bool((gradient.signbit() & (gradient == 0)).all())
+
+
+def clear_unused_gradients(parameters: Sequence[Tensor]) -> None:
+    """Set the reduced gradients of those `parameters` that no rank used to None."""
+    for parameter in parameters:
+        if parameter.grad is not None and is_unused(parameter.grad):
+            parameter.grad = None
 
 
 def even_split_offsets(numel: int, count: int) -> tuple[int, ...]:
@@ -164,6 +183,7 @@ class GradientBuckets:
         self._hooks: list[RemovableHandle] = []
         self.flat_buffers: list[Tensor] = []
         self.buckets: list[Bucket] = []
+        self.locally_unused: list[nn.Parameter] = []  # had no gradient at the last flush
         self._slots: dict[nn.Parameter, _GradientSlot] = {}
         self._nonfinite_signal: tuple[nn.Parameter, Tensor] | None = None
         for layout in layouts:
@@ -212,13 +232,15 @@ class GradientBuckets:
         if gradient is view:
             return
         if gradient is None:
-            view.zero_()
+            view.fill_(-0.0)
         elif gradient.layout is not torch.strided:
             raise RunError("a sparse gradient does not fit into a bucket; make the embedding with sparse=False")
-        else:
+        elif gradient.is_meta or gradient.requires_grad:
             copy_or_charge(view, gradient)
+        else:
+            torch.add(gradient, 0, out=view)  # a copy that turns -0.0 into 0.0
         if self._nonfinite_signal is not None and self._nonfinite_signal[0] is parameter:
-            view.view(-1)[0] += self._nonfinite_signal[1]
+            view.view(-1)[0] -= self._nonfinite_signal[1]  # subtracting zero preserves -0.0
         parameter.grad = view
 
     def move_all_grads_to_buckets(self) -> None:
@@ -251,6 +273,7 @@ class GradientBuckets:
 
     def flush(self) -> None:
         """Move the remaining gradients into their buckets and dispatch them. Call after backward."""
+        self.locally_unused = [parameter for parameter in self._slots if parameter.grad is None]
         self.move_all_grads_to_buckets()
         self._nonfinite_signal = None
         for bucket in self.buckets:

@@ -49,6 +49,8 @@ class TrainingLoop:
         static_graph: Whether every backward pass runs the same operations; see `Task.static_graph`.
         recompute_gradients: Recomputes the gradients of this step's batch at the current weights and accumulates them
             into `.grad`. Call it after backward.
+        clip_gradients: Clips the gradients as the task specifies, for a strategy that steps `optimizer` itself.
+        needs_all_gradients: Returns whether no parameter may be updated before all gradients are reduced.
     """
 
     model: nn.Module
@@ -60,6 +62,8 @@ class TrainingLoop:
     static_graph: bool = False
     recompute_gradients: Callable[[], None] = lambda: None
     last_backward: Callable[[], bool] | None = None
+    clip_gradients: Callable[[], None] = lambda: None
+    needs_all_gradients: Callable[[], bool] = lambda: False
 
     def is_last_backward(self, backward_count: int) -> bool:
         """Return whether the `backward_count`-th backward pass since the last sync is the last of its step."""
@@ -87,6 +91,13 @@ class StepHooks(Stateful):
     def needs_grad_hooks(self) -> bool:
         """Whether `on_grad_ready` must be called. `TaskWorker` registers autograd hooks only if so."""
         return type(self).on_grad_ready is not StepHooks.on_grad_ready
+
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        """Return the ranks whose gradients make up one update, or None if each worker applies its own.
+
+        They share item counts and the loss scale. `TaskWorker` calls this once, on all workers.
+        """
+        return ctx.workers if self.sums_gradients else None
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
         """Add the scalar `value` to the first element of `parameter.grad` in the next backward pass.
@@ -116,6 +127,10 @@ class StepHooks(Stateful):
 
     def after_microbatch(self, weight: float) -> None:
         """Called by `TaskWorker` after the backward pass of a micro-batch whose loss was scaled by `weight`."""
+        return
+
+    def on_gradients_rescaled(self, factor: float) -> None:
+        """Called by `TaskWorker` when the step's item count has changed the earlier micro-batches' weights."""
         return
 
     def observe(self, loss: Tensor) -> None:

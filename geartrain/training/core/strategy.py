@@ -14,6 +14,7 @@ from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.optimizer_scope import OptimizerScope, require_scope
 from geartrain.training.core.options import validate_options
 from geartrain.training.core.strategy_format import format_strategy
 from geartrain.training.core.task_worker import TaskWorker
@@ -171,6 +172,16 @@ class Strategy(ABC):
         training step, as with servers, pipelines and sharded models.
         """
         return TaskWorker(ctx, task, self.attach)
+
+    @property
+    def optimizer_scope(self) -> OptimizerScope | None:
+        """How the strategy splits the optimizer's work, or None if it steps the model's own optimizer."""
+        return None
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        """Raise `StrategyError` if this strategy cannot train `task` correctly. Called before any rank starts."""
+        if self.optimizer_scope:
+            require_scope(task.build_optimizer(task.build_model(0)), self.optimizer_scope, self.name)
 
     def task_notes(self, task: Task) -> tuple[str, ...]:
         """Return what a user should know about training `task` with this strategy, such as lost overlap."""

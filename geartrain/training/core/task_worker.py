@@ -7,7 +7,7 @@ Each step runs forward and backward, calling `on_grad_ready` for each gradient, 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -19,17 +19,17 @@ from geartrain.training.core.backward import (
     find_nonfinite_flag_param,
     is_nonfinite,
     static_graph_region,
-    step_optimizer,
-    weighted_backward,
 )
-from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.buckets import clear_unused_gradients, trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.named_state import load_optimizer_state_by_name, optimizer_state_by_name
+from geartrain.training.core.optimizer_step import OptimizerStep, whole_gradient_reason
+from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 
 class TaskWorker(Worker):
@@ -58,23 +58,27 @@ class TaskWorker(Worker):
         self._ctx, self._task, self._next_batch, self._num_microbatches = ctx, task, next_batch, num_microbatches
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag, self._parameters = find_nonfinite_flag_param(self.model), trainable_parameters(self.model)
-        self._optimizer = task.build_optimizer(self.model)
+        self._optimizer = OptimizerStep(task, self.model)
+        self._backward = TaskBackward(task, self.model, scaler=self._optimizer.scaler)
         self._batch_weight = 1.0
         self._batch: Batch | None = None  # the current step's batch
         loop = TrainingLoop(
             self.model,
-            self._optimizer,
+            self._optimizer.optimizer,
             num_microbatches or 1,
             lambda: self._batch_weight,
             skip_unused=False,
             is_task_loop=True,
             static_graph=task.static_graph,
             recompute_gradients=self._recompute_gradients,
+            clip_gradients=self._optimizer.clip,
+            needs_all_gradients=lambda: whole_gradient_reason(task, self._optimizer.optimizer) is not None,
         )
         self.step_hooks = attach(ctx, loop)
         if not self.step_hooks.sums_gradients:  # replicas that may diverge must start out equal
             check_same_weights(self.model, ctx)
-        self._optimizer_step = partial(step_optimizer, task, self._optimizer)
+        self._backward.group = self.step_hooks.gradient_group(ctx)
+        self._backward.on_rescale = self.step_hooks.on_gradients_rescaled
         self._in_last_microbatch = True
         grad_hook: Any = (
             partial(self.step_hooks.on_grad_ready, last=True) if num_microbatches is None else self._on_grad_ready
@@ -85,8 +89,7 @@ class TaskWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         batch, step_hooks = self._next_batch(batches).to(self._ctx.device), self.step_hooks
         self._batch = batch
-        for parameter in self._parameters:
-            parameter.grad = None
+        self._optimizer.zero_grad()
         step_hooks.before_forward()
         # A deferred update runs inside forward, so forward is not the same in every step.
         with nullcontext() if step_hooks.defers_updates else static_graph_region(self._task, self.model, batch):
@@ -97,53 +100,67 @@ class TaskWorker(Worker):
             )
         if loss is None:
             return StepResult(None, batch.num_samples, updates=0)
-        step_hooks.observe(loss)
-        step_hooks.after_backward()
-        step_hooks.before_step()
-        step_hooks.step(self._optimizer_step)
-        step_hooks.after_step()
-        loss_value = None if self._ctx.meta else loss.item()
+        self._finish_step(loss.mean)
+        loss_value = None if self._ctx.meta else loss.mean.item()
         if loss_value is not None and not math.isfinite(loss_value):
             step_hooks.apply_pending_updates()  # this worker is about to exit, and others may be waiting for it
-        return StepResult(loss_value, batch.num_samples, values=step_hooks.step_metrics())
+        values = {"loss_scale": self._optimizer.loss_scale} if self._optimizer.scaler else {}
+        return StepResult(
+            loss_value, batch.num_samples, items=loss.items, values={**values, **step_hooks.step_metrics()}
+        )
 
-    def _forward_backward(self, batch: Batch) -> Tensor | None:
-        """Compute the gradients and return the mean loss, or None if another worker's last loss was non-finite."""
-        loss = self._task.compute_loss(self.model, batch).mean
-        if self.step_hooks.defers_updates:
-            self.step_hooks.after_forward(self._nonfinite_flag)
+    def _finish_step(self, loss: Tensor) -> None:
+        step_hooks = self.step_hooks
+        locally_unused = [parameter for parameter in self._parameters if parameter.grad is None]
+        step_hooks.observe(loss)
+        step_hooks.after_backward()
+        self._backward.check_overflow(loss)  # not earlier: ranks may have dispatched different numbers of buckets
+        step_hooks.before_step()
+        step_hooks.step(partial(self._update, locally_unused))
+        step_hooks.after_step()
+        self._optimizer.advance()
+
+    def _update(self, locally_unused: Sequence[Tensor]) -> None:
+        clear_unused_gradients(locally_unused)
+        self._optimizer.clip()
+        self._optimizer.update()
+
+    def _forward_backward(self, batch: Batch) -> BatchLoss | None:
+        """Compute the gradients and return the loss, or None if another worker's last loss was non-finite."""
+        loss, step_hooks = self._task.compute_loss(self.model, batch), self.step_hooks
+        if step_hooks.defers_updates:
+            step_hooks.after_forward(self._nonfinite_flag)
             if not self._ctx.meta and is_nonfinite(self._nonfinite_flag):
                 return None
-        if self.step_hooks.sums_gradients:
+        detached = loss.detach()
+        if step_hooks.sums_gradients:
             # loss - loss is 0, or NaN where the loss is not finite: all workers see it after the step (`is_nonfinite`).
-            self.step_hooks.flag_nonfinite(self._nonfinite_flag, loss.detach() - loss.detach())
-            weighted_backward(loss, batch.weight)
+            step_hooks.flag_nonfinite(self._nonfinite_flag, detached.mean - detached.mean)
         else:
             self._batch_weight = batch.weight
-            loss.backward()
-        return loss.detach()
+        self._backward.count(loss, batch)
+        self._backward.backward(loss, batch, batch.weight if step_hooks.sums_gradients else 1.0)
+        return detached
 
     def _recompute_gradients(self) -> None:
         """Recompute the current batch's gradients at the current weights and accumulate them."""
         batch = self._batch
         assert batch is not None, "a step has begun"
         with static_graph_region(self._task, self.model, batch, "again"), torch.enable_grad():
-            weighted_backward(self._task.compute_loss(self.model, batch).mean, batch.weight)
+            self._backward.backward(self._task.compute_loss(self.model, batch), batch, batch.weight)
 
-    def _accumulate_microbatches(self, batch: Batch, num_microbatches: int) -> Tensor:
-        """Run forward and backward on each micro-batch and return the mean loss."""
-        microbatches, total, flag = batch.split(num_microbatches), None, None
-        for microbatch in microbatches:
-            self._in_last_microbatch = microbatch is microbatches[-1]
-            loss = self._task.compute_loss(self.model, microbatch).mean
-            detached_loss, fraction = loss.detach(), microbatch.weight / batch.weight
-            total = detached_loss * fraction if total is None else total + detached_loss * fraction
-            flag = detached_loss - detached_loss if flag is None else flag + (detached_loss - detached_loss)
+    def _accumulate_microbatches(self, batch: Batch, num_microbatches: int) -> BatchLoss:
+        """Run forward and backward on each micro-batch and return their combined loss."""
+        losses = []
+        for index, microbatch in enumerate(batch.split(num_microbatches)):
+            self._in_last_microbatch = index == num_microbatches - 1
+            loss = self._task.compute_loss(self.model, microbatch)
+            losses.append(loss.detach())
             if self._in_last_microbatch:
-                self.step_hooks.flag_nonfinite(self._nonfinite_flag, flag)
-            weighted_backward(loss, microbatch.weight)
-            self.step_hooks.after_microbatch(microbatch.weight)
-        assert total is not None, "there is at least one pass"
+                total = BatchLoss.combine(losses)
+                self.step_hooks.flag_nonfinite(self._nonfinite_flag, total.mean - total.mean)
+            self._backward.count(loss, microbatch, last=self._in_last_microbatch)
+            self.step_hooks.after_microbatch(self._backward.backward(loss, microbatch, microbatch.weight))
         return total
 
     def _on_grad_ready(self, parameter: Any) -> None:
@@ -156,12 +173,11 @@ class TaskWorker(Worker):
     def state_dict(self) -> dict[str, Any]:
         # Get the hooks' state first, because that waits for in-flight communication.
         hooks_state = self.step_hooks.state_dict()
-        optimizer = optimizer_state_by_name(self._optimizer, dict(self.model.named_parameters()))
-        return {"model": self.model.state_dict(), "optimizer": optimizer, "attachment": hooks_state}
+        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "attachment": hooks_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
-        load_optimizer_state_by_name(self._optimizer, dict(self.model.named_parameters()), state["optimizer"])
+        self._optimizer.load_state_dict(state["optimizer"])
         if state.get("attachment"):  # absent or empty if another layout or a single worker saved it
             self.step_hooks.load_state_dict(state["attachment"])
 
@@ -171,6 +187,6 @@ class TaskWorker(Worker):
     def close(self) -> None:
         for hook in self._hook_handles:
             hook.remove()
+        self._backward.close()
         self.step_hooks.close()
-        for parameter in self._parameters:
-            parameter.grad = None
+        self._optimizer.zero_grad()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import reprlib
 import weakref
@@ -99,6 +100,7 @@ class Task(Cloudpickled):
     Attributes:
         source: The origin of the data, for reports.
         sample_kind: Plural noun for the samples.
+        lr_scale: Multiplier of all scheduled learning rates; see `with_lr_scale`.
         compute_dtype: The dtype that a workload's proxy model computes in, if not that of its parameters.
 
     Raises:
@@ -114,6 +116,7 @@ class Task(Cloudpickled):
     max_grad_norm: float | None = None
     autocast: torch.dtype | None = None
     sync_batch_norm: bool = False
+    lr_scale: float = 1.0
     _parts = _TaskParts()
 
     def __init__(
@@ -166,6 +169,12 @@ class Task(Cloudpickled):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(name={self.name!r})"
+
+    def with_lr_scale(self, scale: float) -> Task:
+        """Return a copy of this task that trains with `scale` times its learning rates."""
+        task = copy.copy(self)
+        vars(task)["lr_scale"] = self.lr_scale * scale
+        return task
 
     def build_model(self, seed: int) -> nn.Module:
         """Return a new model in training mode, initialized from `seed`. The global RNG state is unchanged."""

@@ -10,7 +10,7 @@ import torch
 import geartrain as gt
 from geartrain.analysis.compare.plot import write_plot
 from geartrain.analysis.compare.runner import run_grid
-from geartrain.cli.app import main
+from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 
@@ -66,7 +66,8 @@ def test_plot_is_saved_in_each_format(search, tmp_path, name, magic):
 @pytest.mark.extended
 def test_command_line_repeats_runs_and_plots(tmp_path, capsys):
     command = "compare --task digits --strategies ddp --ranks 2 --cluster ethernet-1g --steps 3 --jobs 1 --json"
-    assert main([*command.split(), "--seeds", "3,4", "--lr-scales", "2", "--plot", str(tmp_path / "a.svg")]) == 0
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main([*command.split(), "--seeds", "3,4", "--lr-scales", "2", "--plot", str(tmp_path / "a.svg")])
     rows = json.loads(capsys.readouterr().out)
     assert [row["seed"] for row in rows] == [3, 4] and rows[0]["final_loss_std"] > 0
     assert "2 seeds" in (tmp_path / "a.svg").read_text()

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward, is_nonfinite
+from geartrain.training.core.backward import find_nonfinite_flag_param, is_nonfinite
 from geartrain.training.core.buckets import (
     BucketLayout,
     GradientBuckets,
@@ -19,6 +19,7 @@ from geartrain.training.core.buckets import (
     flatten_parameters,
     trainable_parameters,
 )
+from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 
@@ -185,8 +186,6 @@ def test_nonfinite_loss_sets_flag_parameter(loss):
 
     model = EdgeCaseModel()
     buckets = GradientBuckets(bucket_layouts(trainable_parameters(model), None), lambda bucket: None, overlap=True)
-    forward_backward(
-        OneLoss(), model, Batch.pair(torch.ones(2, 3), torch.ones(2), 1.0), buckets, find_nonfinite_flag_param(model)
-    )
+    TaskBackward(OneLoss(), model).run_into(buckets, Batch.pair(torch.ones(2, 3), torch.ones(2), 1.0))
     torch.optim.SGD(trainable_parameters(model), lr=0.1).step()
     assert is_nonfinite(find_nonfinite_flag_param(model)) == (loss != 3.0)

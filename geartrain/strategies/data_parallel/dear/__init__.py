@@ -60,8 +60,10 @@ from geartrain.training.authoring import (
     StepHooks,
     Strategy,
     StrategyError,
+    Task,
     TrainingLoop,
 )
+from geartrain.training.core.optimizer_step import lost_overlap_notes
 from geartrain.training.core.strategy import Paper
 
 _DEFAULT_THRESHOLD = 25 * 2**20
@@ -131,6 +133,9 @@ class DeAR(Strategy):
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         return NoOpHooks() if ctx.num_workers == 1 else _DeARHooks(self, ctx, loop)
+
+    def task_notes(self, task: Task) -> tuple[str, ...]:
+        return lost_overlap_notes(task, "the all-gathers do not overlap with forward")
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -255,6 +260,7 @@ class _DeARHooks(StepHooks):
         self._ctx, self._loop = ctx, loop
         self._reducer = _build_reducer(strategy, ctx, loop.model, loop.optimizer)
         self._open = self._exchanged = False
+        self._needs_all_gradients = loop.needs_all_gradients()
 
     def after_forward(self, parameter: nn.Parameter) -> None:
         if self._reducer.has_pending_update(parameter):
@@ -278,6 +284,8 @@ class _DeARHooks(StepHooks):
             dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._ctx.workers)
             flags = zip(parameters, used_on_any_rank.tolist(), strict=True)
             self._reducer.unused = frozenset(parameter for parameter, flag in flags if not flag)
+        if self._loop.is_task_loop:
+            self._reducer.locally_unused = frozenset(p for p, flag in zip(parameters, used, strict=True) if not flag)
         self._reducer.wait()
         for parameter in parameters:
             parameter.grad = None
@@ -290,7 +298,7 @@ class _DeARHooks(StepHooks):
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         if self._exchanged:  # a loop may step before its first backward
-            self._reducer.end_step()
+            self._reducer.end_step(optimizer_step if self._needs_all_gradients else None)
             self._exchanged = False
 
     def apply_pending_updates(self) -> None:

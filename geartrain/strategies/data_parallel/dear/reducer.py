@@ -28,7 +28,7 @@ from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_s
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 from geartrain.training.attach.forward_order import ForwardUseTracker, group_consecutive, parameters_per_module
 from geartrain.training.authoring import Context, StrategyError
-from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, trainable_parameters
+from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, is_unused, trainable_parameters
 
 Implementation = Literal["native", "ring"]
 DeARExchange = Literal["native", "ring", "measured"]
@@ -111,6 +111,7 @@ class DeARReducer:
         parameters: The trainable parameters.
         weight: Factor applied to this worker's gradients.
         unused: Parameters that the next update skips.
+        locally_unused: Parameters that it skips unless another worker used them.
     """
 
     def __init__(
@@ -139,6 +140,7 @@ class DeARReducer:
         self._hyperparameters: list[dict[str, Any]] = []
         self._last_step_time: float | None = None
         self.weight, self.unused = 1.0, frozenset[nn.Parameter]()
+        self.locally_unused = frozenset[nn.Parameter]()
         self.buckets, self._groups = self._build_groups()
         self._pending = len(self._groups)
 
@@ -219,17 +221,31 @@ class DeARReducer:
         """Block until all reduce-scatters have finished."""
         self._queue.wait()
 
-    def end_step(self) -> None:
-        """Start the first all-gather. The optimizer updates are deferred."""
+    def end_step(self, update_all: Callable[[], Any] | None = None) -> None:
+        """Start the first all-gather and defer the updates, or finish all of them and call `update_all`."""
         self.wait()
+        if update_all is None:
+            self._defer_updates()
+        else:
+            self._gather_all()
+            update_all()
+        if self.tuner:
+            self._tune(self.tuner)
+
+    def _gather_all(self) -> None:
+        for group in self._groups:
+            group.gather(self._queue)
+            for parameter, gradient in group.gradients:
+                parameter.grad = gradient
+        self.wait()
+
+    def _defer_updates(self) -> None:
         # Save the hyperparameters: a scheduler may change them before this step's deferred update runs.
         groups = self._optimizer.param_groups
         self._hyperparameters = [{key: _snapshot(value) for key, value in g.items() if key != "params"} for g in groups]
         self._pending = 0
         self._groups[0].gather(self._queue)
         self._update_through(self._first_use.last_untriggered_group)
-        if self.tuner:
-            self._tune(self.tuner)
 
     def _update_through(self, last: int) -> None:
         """Apply the pending updates of all groups up to and including `last`."""
@@ -246,7 +262,8 @@ class DeARReducer:
         for parameter, _ in saved_grads:
             parameter.grad = None
         for parameter, gradient in group.gradients:
-            parameter.grad = None if parameter in self.unused else gradient
+            skip = parameter in self.unused or (parameter in self.locally_unused and is_unused(gradient))
+            parameter.grad = None if skip else gradient
         groups = self._optimizer.param_groups
         originals = [dict(current) for current in groups]
         for current, hyperparameters in zip(groups, self._hyperparameters, strict=True):

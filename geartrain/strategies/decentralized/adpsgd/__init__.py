@@ -60,8 +60,9 @@ from geartrain.strategies.decentralized.adpsgd.averagers import (
 )
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.authoring import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
-from geartrain.training.core.backward import find_nonfinite_flag_param, forward_backward
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
+from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.task_backward import TaskBackward
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,6 +115,10 @@ class ADPSGD(Strategy):
     averages_per_step: Count | None = None
     steps_per_average: Count | None = None
     hierarchical: bool = False
+
+    @property
+    def optimizer_scope(self) -> OptimizerScope | None:
+        return "model"
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return _ADPSGDWorker(self, ctx, task)
@@ -181,16 +186,16 @@ def exchange_time(place: Placement, leaders: Sequence[int], nbytes: int, graph: 
 
 class _ADPSGDWorker(Worker):
     def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
-        self._strategy, self._ctx, self._task = strategy, ctx, task
+        self._strategy, self._ctx = strategy, ctx
         self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._nonfinite_flag = find_nonfinite_flag_param(self.model)
+        self._backward = TaskBackward(task, self.model, self._replica_group.members)
         layout = shard_layout(self.model, 1, "even")
         self._snapshot = flatten_parameters(layout)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         self._shared = SharedModel(ctx, self._snapshot.clone())
-        shapes = [parameter.shape for parameter in layout.parameters]
-        self._update = ShardOptimizer(task, self._shared.flat, self._buckets.flat_buffers[0], shapes)
+        shards = {0: (self._shared.flat, self._buckets.flat_buffers[0])}
+        self._update = ShardOptimizer(task, self.model, layout, shards, "model")
         self._steps_since_average, self._step_limit = 0, strategy.steps_per_average
         self._averager = self._make_averager()
         self._members = ElasticGroup(ctx)
@@ -215,13 +220,14 @@ class _ADPSGDWorker(Worker):
         if self._averager is not None:
             self._averager.allow(self._strategy.averages_per_step or inf)
         batch = self._replica_group.reweight_batch(batches.take().to(self._ctx.device))
-        loss = forward_backward(self._task, self.model, batch, self._buckets, self._nonfinite_flag)
+        loss = self._backward.run_into(self._buckets, batch)
         self._replica_group.all_reduce(self._buckets.flat_buffers)
         if self._replica_group.is_leader:
             self._enforce_step_limit()
             with self._shared.locked() as flat:
                 self._update.apply()
                 copy_or_charge(self._snapshot, flat)
+        self._update.advance()
         self._replica_group.broadcast([self._snapshot])
         return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
 
@@ -268,6 +274,7 @@ class _ADPSGDWorker(Worker):
         self._members.run_with_retry(lambda: dist.barrier(group=self._members.group))
         return {
             "model": self.model.state_dict(),
+            "backward": self._backward.state_dict(),
             "shared": self._shared.flat,
             "update": self._update.state_dict(),
             "exchanges": self._averager.count if self._averager else 0,
@@ -276,6 +283,7 @@ class _ADPSGDWorker(Worker):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
+        self._backward.load_state_dict(state["backward"])
         self._shared.flat.copy_(state["shared"])
         self._update.load_state_dict(state["update"])
         self._steps_since_average = state["since"]
@@ -296,5 +304,6 @@ class _ADPSGDWorker(Worker):
 
     def close(self) -> None:
         self._buckets.close()
+        self._backward.close()
         if self._averager is not None:
             self._averager.stop()

@@ -16,7 +16,16 @@ from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Place
 from geartrain.distributed.exchange.schedule import PeriodicSchedule
 from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import ModelPreconditioner, NaturalGradientOptions
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.training.authoring import Context, Count, Equivalence, Positive, StepHooks, StrategyError, TrainingLoop
+from geartrain.training.authoring import (
+    Context,
+    Count,
+    Equivalence,
+    Positive,
+    StepHooks,
+    StrategyError,
+    Task,
+    TrainingLoop,
+)
 from geartrain.training.core.strategy import Paper
 
 
@@ -88,6 +97,10 @@ class KaldiNGSGD(ModelAveraging):
                 "  use period, or a task with data (--task) in place of a workload"
             )
         return _KaldiNGSGDHooks(self, ctx, loop)
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if task.autocast == torch.float16:
+            raise StrategyError(f"{self.name} cannot precondition a scaled float16 loss; use autocast=torch.bfloat16")
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         plain = KaldiNGSGD(period=4, alpha=1e9, max_change=None)

@@ -27,6 +27,7 @@ from typing import Annotated, Literal
 import torch
 
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
+from geartrain.distributed.parallel.uneven.task_check import check_sequential_task
 from geartrain.models.tracing.sequential import sequential_blocks
 from geartrain.models.tracing.tracer import copy_to_meta
 from geartrain.perf.capture.accounting import uncharged
@@ -48,6 +49,7 @@ from geartrain.training.authoring import (
     Task,
     Worker,
 )
+from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Paper
 
 
@@ -150,6 +152,14 @@ class Gear(Strategy):
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         return 0, 1
+
+    @property
+    def optimizer_scope(self) -> OptimizerScope | None:
+        return "tensor"
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        check_sequential_task(task, self.name)
+        super().check_task(task, num_workers)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         with uncharged():

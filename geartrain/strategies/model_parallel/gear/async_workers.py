@@ -166,6 +166,7 @@ class AsyncBottomWorker(Worker):
             self._send(channel, microbatch.local_rows(batch.inputs))
         stage.propagate_nonfinite()
         staleness = sum(self._ages) / len(self._ages) if self._ages else None
+        self._trainer.advance_schedule()
         return StepResult(None, 0, self._trainer.version - before, staleness, {"lost": float(self._lost)})
 
     def _send(self, channel: _GearChannel, inputs: Tensor) -> None:
@@ -265,6 +266,7 @@ class AsyncTopWorker(Worker):
         values = {"replays": float(total_replays), "lost": float(len(self._microbatches) - len(losses))}
         mean = sum(loss.item() for loss in losses) / len(losses) if losses else None
         staleness = sum(ages) / len(ages) if ages else None
+        self._trainer.advance_schedule()
         return StepResult(mean, samples, self._trainer.version - before, staleness, values)
 
     def _fetch(self, batches: Batches) -> None:

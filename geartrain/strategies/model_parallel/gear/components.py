@@ -20,6 +20,7 @@ from torch.func import functional_call
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.training.authoring import Context, Task
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.optimizer_step import OptimizerStep
 
 _UP, _DOWN = 0, 1
 
@@ -47,6 +48,7 @@ class GearTrainer:
     """Trains the blocks of one gear on one worker, with its own optimizer and update count.
 
     Args:
+        model: The full model, for which the task's optimizer is built.
         module: The gear's blocks in sequence, shared with the full model.
         speed: Updates per step; 0 freezes the parameters.
         group: Process group of the gear's workers, or None if it has only one.
@@ -57,16 +59,22 @@ class GearTrainer:
     """
 
     def __init__(
-        self, task: Task, module: nn.Module, *, speed: int, group: dist.ProcessGroup | None, scale: float
+        self,
+        task: Task,
+        model: nn.Module,
+        module: nn.Module,
+        *,
+        speed: int,
+        group: dist.ProcessGroup | None,
+        scale: float,
     ) -> None:
         self.module, self.version = module, 0
         self._names = {id(p): name for name, p in module.named_parameters()}
         self.parameters = trainable_parameters(module) if speed else []
         self._group = group
-        self._optimizer = task.build_optimizer(torch.nn.ParameterList(self.parameters)) if self.parameters else None
-        if self._optimizer is not None and scale != 1:
-            for param_group in self._optimizer.param_groups:
-                param_group["lr"] = param_group["lr"] * scale
+        self._optimizer = OptimizerStep(task, model, lr_scale=scale) if self.parameters else None
+        if self._optimizer is not None:
+            self._optimizer.replace_parameters({p: [p] for p in self.parameters})
         self._stash: list[Tensor] | None = None
         self._nonfinite_flag = next((p for p in reversed(self.parameters) if p.numel()), None)
 
@@ -126,11 +134,17 @@ class GearTrainer:
             return
         if self._group is not None:
             self._all_reduce_gradients(self._group)
-        self._optimizer.step()
+        self._optimizer.clip()
+        self._optimizer.update()
         for p in self.parameters:
             p.grad = None
         self._stash = None
         self.version += 1
+
+    def advance_schedule(self) -> None:
+        """Advance the learning rate schedule. Call once per step, however many updates it has."""
+        if self._optimizer is not None:
+            self._optimizer.advance()
 
     def _all_reduce_gradients(self, group: dist.ProcessGroup) -> None:
         flat = torch.cat([(torch.zeros_like(p) if p.grad is None else p.grad).reshape(-1) for p in self.parameters])

@@ -85,7 +85,9 @@ class StageRunner:
         group = next((candidate for candidate in groups if candidate is not None), None)
         modules = [as_sequential(self.model, layout.modules(gear)) for gear in range(len(plan.blocks))]
         self.trainers = [
-            GearTrainer(task, modules[gear], speed=plan.speeds[gear], group=group, scale=layout.lr_scale(gear))
+            GearTrainer(
+                task, self.model, modules[gear], speed=plan.speeds[gear], group=group, scale=layout.lr_scale(gear)
+            )
             for gear in self.gears
         ]
         trained = [
@@ -194,6 +196,8 @@ class SyncGearWorker(Worker):
         for _ in range(stage.plan.replay if stage.is_top else 0):
             self._replay(microbatches, batch)
         self._records.clear()
+        for trainer in stage.trainers:
+            trainer.advance_schedule()
         for boundary in (self._up, self._down):
             if boundary:
                 boundary.end_step()

@@ -38,6 +38,7 @@ from geartrain.distributed.parallel.uneven.list_scheduling import (
 )
 from geartrain.distributed.parallel.uneven.partitioner import partition_stages
 from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan, parse_plan
+from geartrain.distributed.parallel.uneven.task_check import check_sequential_task
 from geartrain.perf.graph.partition import balance_chunks
 from geartrain.perf.graph.schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
 from geartrain.perf.workload.stages import as_block_chain
@@ -57,6 +58,7 @@ from geartrain.training.authoring import (
     Task,
     Worker,
 )
+from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Paper
 
 SPPSchedule = Literal["list", "gpipe", "1f1b", "interleaved"]
@@ -269,6 +271,14 @@ class SPP(Strategy):
                 "worker(s).\n  leave the plan out to have one made"
             )
         return plan
+
+    @property
+    def optimizer_scope(self) -> OptimizerScope | None:
+        return "tensor"
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        check_sequential_task(task, self.name)
+        super().check_task(task, num_workers)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         self.roles(ctx.num_workers)

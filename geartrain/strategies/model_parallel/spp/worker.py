@@ -12,14 +12,16 @@ from torch import Tensor, nn
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.uneven.executor import ScheduleExecutor
 from geartrain.distributed.parallel.uneven.stage_plan import StagePlan
+from geartrain.distributed.parallel.uneven.task_check import example_loss
 from geartrain.models.tracing.sequential import as_sequential
 from geartrain.models.tracing.tracer import task_blocks
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.graph.schedules import ScheduleTable
 from geartrain.perf.workload.stages import merge_tied_blocks
-from geartrain.training.authoring import Batches, Context, StepResult, StrategyError, Task, Worker
+from geartrain.training.authoring import Batch, Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.training.core.backward import find_nonfinite_flag_param
-from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.buckets import is_unused, trainable_parameters
+from geartrain.training.core.optimizer_step import OptimizerStep
 
 
 class SPPWorker(Worker):
@@ -32,7 +34,7 @@ class SPPWorker(Worker):
     """
 
     def __init__(self, ctx: Context, task: Task, plan_for: Callable[[int], StagePlan], table: ScheduleTable) -> None:
-        self._ctx = ctx
+        self._ctx, self._task = ctx, task
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         with uncharged():
@@ -55,9 +57,8 @@ class SPPWorker(Worker):
         self._stage_parameters = (
             [] if self._stage is None else [p for chunk in self._local_chunks() for p in trainable_parameters(chunk)]
         )
-        self._optimizer = (
-            task.build_optimizer(torch.nn.ParameterList(self._stage_parameters)) if self._stage_parameters else None
-        )
+        self._optimizer = self._build_optimizer()
+        self._counts_items, self._loss_weight = _counts_items(task), 0.0
         self._check_types()
         self._interpreter: ScheduleExecutor | None = None
         if self._stage is not None:
@@ -69,9 +70,34 @@ class SPPWorker(Worker):
                 table,
                 local_chunks,
                 output_blocks,
-                lambda chunk, batch: task.compute_loss(chunk, batch).mean,
+                self._loss,
                 p2p_group,
             )
+
+    def _build_optimizer(self) -> OptimizerStep:
+        is_first_replica = any(stage.ranks[0] == self._ctx.rank for stage in self._plan.stages)
+        duplicates = () if is_first_replica else self._stage_parameters
+        optimizer = OptimizerStep(self._task, self.model, norm_group=self._ctx.workers, norm_exclude=duplicates)
+        optimizer.replace_parameters({p: [p] for p in self._stage_parameters})
+        return optimizer
+
+    def _loss(self, chunk: nn.Module, batch: Batch) -> Tensor:
+        """Return the loss per sample, because the schedule weights micro-batches by their samples."""
+        loss = self._task.compute_loss(chunk, batch)
+        self._loss_weight += loss.weight
+        return loss.mean if loss.items is None else loss.mean * (loss.items / batch.num_samples)
+
+    def _update(self) -> float:
+        """Take the optimizer step, on all workers, and return the global batch's items per sample."""
+        items_per_sample = 1.0
+        if self._counts_items:
+            total = torch.tensor([self._loss_weight], device=self._ctx.device)
+            dist.all_reduce(total, group=self._ctx.workers)
+            items_per_sample = 1.0 if self._ctx.meta else total.item() or 1.0
+        self._loss_weight = 0.0
+        self._optimizer.normalize(items_per_sample)
+        self._optimizer.step()
+        return items_per_sample
 
     def _local_chunks(self) -> list[nn.Module]:
         assert self._stage is not None, "only a worker with a stage has pieces"
@@ -84,31 +110,33 @@ class SPPWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
         if self._interpreter is None:
+            self._update()
             self._set_nonfinite_flag(self._wait_for_step_end())
             return StepResult(None, 0)
-        if self._optimizer is not None:
-            self._optimizer.zero_grad()
+        self._optimizer.zero_grad()
         outcome = self._interpreter.run(batch)
         nonfinite_flag = outcome.loss - outcome.loss  # 0, or NaN where the loss is NaN or infinite
         if self._replicas is not None:
             nonfinite_flag = self._all_reduce_gradients(nonfinite_flag, self._replicas)
-        if self._optimizer is not None:
-            self._optimizer.step()
+        items_per_sample = self._update()
         self._notify_idle_workers(nonfinite_flag)
         self._interpreter.drain()
         self._set_nonfinite_flag(nonfinite_flag)
-        return StepResult(None if self._ctx.meta else outcome.loss.item(), outcome.samples)
+        return StepResult(None if self._ctx.meta else outcome.loss.item() / items_per_sample, outcome.samples)
 
     def _all_reduce_gradients(self, nonfinite_flag: Tensor, group: dist.ProcessGroup) -> Tensor:
         """All-reduce the gradients and the non-finite flag over the stage's replicas. Return the flag."""
         dtype = self._stage_parameters[0].dtype if self._stage_parameters else nonfinite_flag.dtype
-        chunks = [(torch.zeros_like(p) if p.grad is None else p.grad).reshape(-1) for p in self._stage_parameters]
+        chunks = [(torch.full_like(p, -0.0) if p.grad is None else p.grad).reshape(-1) for p in self._stage_parameters]
         flat = torch.cat([*chunks, nonfinite_flag.view(1).to(dtype)])
         dist.all_reduce(flat, group=group)
         begin = 0
         for p in self._stage_parameters:
+            reduced = flat[begin : begin + p.numel()].view_as(p)
             if p.grad is not None:
-                p.grad.copy_(flat[begin : begin + p.numel()].view_as(p))
+                p.grad.copy_(reduced)
+            elif not reduced.is_meta and not is_unused(reduced):  # another replica used it
+                p.grad = reduced
             begin += p.numel()
         return flat[-1]
 
@@ -148,13 +176,11 @@ class SPPWorker(Worker):
                     dist.broadcast(tensor, group=self._ctx.workers, group_src=self._plan.ranks_of(chunk)[0])
 
     def state_dict(self) -> dict[str, Any]:
-        state = {} if self._optimizer is None else self._optimizer.state_dict()
-        return {"model": self.model.state_dict(), "optimizer": state}
+        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
-        if self._optimizer is not None:
-            self._optimizer.load_state_dict(state["optimizer"])
+        self._optimizer.load_state_dict(state["optimizer"])
 
     def close(self) -> None:
         for parameter in self._stage_parameters:
@@ -169,3 +195,10 @@ def _trained_tensors(module: nn.Module) -> Iterator[Tensor]:
     """Yield each trainable parameter and buffer of a model chunk once."""
     yield from (p.detach() for p in trainable_parameters(module))
     yield from module.buffers()
+
+
+def _counts_items(task: Task) -> bool:
+    """Return whether the task's loss gives an item count. In a step, only the last stage would find out."""
+    with uncharged():
+        model = task.build_model(0).eval()
+        return example_loss(task, model, task.example_batch(2).to(next(model.parameters()).device)).items is not None

@@ -1,0 +1,44 @@
+"""Dynamic loss scaling for float16 training."""
+
+from __future__ import annotations
+
+import torch
+
+from geartrain.common.errors import RunError
+from geartrain.training.core.stateful import Stateful
+from geartrain.training.task.definition import Task
+
+_INITIAL_SCALE, _GROWTH_INTERVAL = 2.0**16, 2000  # the defaults of torch.amp.GradScaler
+_MIN_SCALE = 2.0**-24  # the smallest positive float16
+
+
+class LossScaler(Stateful):
+    """The loss scale, which follows the rule of `torch.amp.GradScaler`.
+
+    That class needs backward and the optimizer on one rank, which parameter servers do not have.
+
+    Attributes:
+        scale: The factor applied to the loss before backward.
+        overflowed: Whether the latest gradients overflowed, so that their update must be skipped.
+    """
+
+    saved = ("scale", "_finite_steps")
+
+    def __init__(self) -> None:
+        self.scale, self.overflowed, self._finite_steps = _INITIAL_SCALE, False, 0
+
+    @classmethod
+    def for_task(cls, task: Task) -> LossScaler | None:
+        """Return a scaler if `task` computes in float16."""
+        return cls() if task.autocast == torch.float16 else None
+
+    def update(self, overflowed: bool) -> None:
+        """Halve the scale after an overflow, and double it after many steps without one."""
+        self.overflowed = overflowed
+        self._finite_steps = 0 if overflowed else self._finite_steps + 1
+        if overflowed:
+            self.scale /= 2
+        elif self._finite_steps % _GROWTH_INTERVAL == 0:
+            self.scale *= 2
+        if self.scale < _MIN_SCALE:
+            raise RunError("the float16 gradients are not finite at any loss scale; use autocast=torch.bfloat16")

@@ -1,0 +1,125 @@
+"""`TaskBackward`, which produces correctly weighted, unscaled gradients for a strategy to exchange.
+
+Item counts and the loss scale are dealt with before any gradient leaves the rank. Compression, error feedback and
+parameter servers therefore need to know about neither.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from geartrain.common.torch_compat import multiply_all
+from geartrain.perf.capture.accounting import outside_repeated_region
+from geartrain.training.core.backward import static_graph_region, weighted_backward
+from geartrain.training.core.buckets import GradientBuckets, find_nonfinite_flag_param, trainable_parameters
+from geartrain.training.core.loss_scaler import LossScaler
+from geartrain.training.core.stateful import Stateful
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import BatchLoss, Task
+
+
+class TaskBackward(Stateful):
+    """Runs the backward passes of a task on one rank.
+
+    If the loss counts its items, each pass is weighted by its items per sample, relative to the mean over all passes
+    and ranks of `group`. The summed gradient is then that of the mean loss over all their items.
+
+    Args:
+        group: The ranks whose gradients are summed, or None if this rank's gradient is applied alone. They all-reduce
+            two numbers per step for a counted loss, and two for float16. Also an attribute.
+        scaler: The loss scaler of this rank's `OptimizerStep`, if they share one.
+
+    Attributes:
+        on_rescale: Called with the factor when the gradients of earlier micro-batches are corrected.
+    """
+
+    saved = ("scaler",)
+
+    def __init__(
+        self, task: Task, model: nn.Module, group: dist.ProcessGroup | None = None, scaler: LossScaler | None = None
+    ) -> None:
+        self._task, self._model, self.group = task, model, group
+        self._parameters, self._nonfinite_flag = trainable_parameters(model), find_nonfinite_flag_param(model)
+        self.scaler = scaler or LossScaler.for_task(task)
+        self.on_rescale: Callable[[float], None] = lambda factor: None
+        self._items, self._samples, self._items_per_sample = 0.0, 0, 1.0
+        self._finite_flags: list[Tensor] = []
+        self._hooks = [parameter.register_hook(self._unscale) for parameter in self._parameters if self.scaler]
+
+    def count(self, loss: BatchLoss, batch: Batch, *, last: bool = True) -> None:
+        """Record the items of a micro-batch before its `backward`. Blocks for the group if it is the `last`."""
+        if loss.items is None:
+            return
+        is_first, estimate = not self._samples, self._items_per_sample
+        self._items, self._samples = self._items + loss.items, self._samples + batch.num_samples
+        if is_first:  # an estimate until all items are known
+            self._items_per_sample = self._items / self._samples or 1.0
+        if not last:
+            return
+        items, samples = self._all_reduce(self._items, self._samples)
+        self._items, self._samples, self._items_per_sample = 0.0, 0, items / samples or 1.0
+        if not is_first:
+            multiply_all([p.grad for p in self._parameters if p.grad is not None], estimate / self._items_per_sample)
+            self.on_rescale(estimate / self._items_per_sample)
+
+    def backward(self, loss: BatchLoss, batch: Batch, weight: float) -> float:
+        """Accumulate the gradient of `weight * loss.mean`, corrected for the item count. Return the weight used."""
+        if loss.items is not None:
+            weight *= loss.items / batch.num_samples / self._items_per_sample
+        weighted_backward(loss.mean, weight * self.scaler.scale if self.scaler else weight)
+        return weight
+
+    def _unscale(self, gradient: Tensor) -> Tensor:
+        """Undo the loss scale. An overflowed gradient becomes zero, so that it cannot poison a strategy's state."""
+        assert self.scaler is not None, "the hook is only registered with a scaler"
+        self._finite_flags.append(gradient.isfinite().all())
+        return torch.where(self._finite_flags[-1], gradient / self.scaler.scale, 0)
+
+    def check_overflow(self, loss: Tensor) -> bool:
+        """Return whether a float16 gradient overflowed in the group, and adapt the scale. Call once per step."""
+        flags, self._finite_flags = self._finite_flags, []
+        if self.scaler is None or loss.is_meta:
+            return False
+        overflowed = bool(flags) and not torch.stack(flags).all()
+        overflows, nonfinite_losses = self._all_reduce(overflowed, not math.isfinite(loss.item()))
+        # A non-finite loss must reach the weights, because that is what stops the other workers.
+        self.scaler.update(overflowed=bool(overflows) and not nonfinite_losses)
+        return self.scaler.overflowed
+
+    def _all_reduce(self, *values: float) -> tuple[float, ...]:
+        if self.group is None or self.group.size() == 1:
+            return values
+        with outside_repeated_region():
+            sums = torch.tensor(values, dtype=torch.float32, device=self._nonfinite_flag.device)
+            dist.all_reduce(sums, group=self.group)
+            return values if sums.is_meta else tuple(sums.tolist())
+
+    def run_into(self, buckets: GradientBuckets, batch: Batch) -> BatchLoss:
+        """Run forward and backward, leave this rank's weighted gradient in `buckets`, and return the detached loss.
+
+        After an overflow all parameters are marked as unused, so whichever rank updates them skips the step. With
+        float16, `buckets` must therefore not be dispatched during backward.
+        """
+        buckets.begin_step()
+        with static_graph_region(self._task, self._model, batch):
+            loss = self._task.compute_loss(self._model, batch)
+            mean = loss.mean.detach()
+            # mean - mean is 0, or NaN if the loss is not finite. In the element that `is_nonfinite` checks, it stops
+            # all workers in the same step without an extra message.
+            buckets.flag_nonfinite(self._nonfinite_flag, mean - mean)
+            self.count(loss, batch)
+            self.backward(loss, batch, batch.weight)
+            if self.check_overflow(mean):
+                buckets.begin_step()
+            buckets.flush()
+        return loss.detach()
+
+    def close(self) -> None:
+        """Remove the gradient hooks."""
+        for hook in self._hooks:
+            hook.remove()
