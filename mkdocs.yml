@@ -63,6 +63,7 @@ nav:
   - With Hugging Face: hugging-face.md
   - On a cluster: on-a-cluster.md
   - Tasks: tasks.md
+  - Check a task or a strategy: check.md
   - Workloads: workloads.md
   - The command line: cli.md
   - API reference: api.md

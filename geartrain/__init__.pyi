@@ -1,5 +1,7 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
+from .analysis.conformance.result import CheckReport as CheckReport
+from .api.check import check as check
 from .api.compare import compare as compare
 from .api.integrations.trackers import export as export
 from .api.plan import plan as plan

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli.commands import calibrate, plan, predict, sweep
+from geartrain.cli.commands import calibrate, check, plan, predict, sweep
 from geartrain.cli.error_reporting import CommandGroup
 from geartrain.cli.output import OverwriteFlag
 from geartrain.common.usercode.trust import trust_data_files
@@ -27,6 +27,7 @@ app = typer.Typer(
         "predict   how long is a step, does it fit, what bounds it? In a second, without running anything.\n\n"
         "sweep     which strategy wins at which bandwidth, batch size or number of workers?\n\n"
         "plan      which strategy, batch size, workers and options should I use, and why?\n\n"
+        "check     does this strategy train my model correctly?\n\n"
         "simulate  how long would my script take on that cluster, and why?\n\n"
         "run       run a script on this machine, and see where its time goes.\n\n"
         "emulate   run a script as real processes on this machine, with the cluster's bandwidth and latency.\n\n"
@@ -515,6 +516,7 @@ def export(
         typer.echo(name)
 
 
+app.command(epilog=check.EPILOG)(check.check)
 app.command(epilog=predict.EPILOG)(predict.predict)
 app.command(epilog=sweep.EPILOG)(sweep.sweep)
 app.command(epilog=plan.EPILOG)(plan.plan)

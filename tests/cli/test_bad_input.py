@@ -122,7 +122,7 @@ def test_task_setup_error_reports_source_line(method, capsys, workdir):
 
 
 def test_failing_metric_keeps_other_results(capsys, workdir):
-    (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    metric = fails\n")
+    (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    evaluate = fails\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
     row = json.loads(out)[0]
     assert code == 1 and row["steps"] >= 1 and row["final_loss"] > 0 and row["metric"] is None

@@ -26,6 +26,7 @@ FLAGS = {
         "--task",
         "--trace",
     ],
+    "check": ["--batch", "--cluster", "--json", "--ranks", "--seed", "--steps", "--strategies", "--task"],
     "clusters": ["--json"],
     "compare": [
         "--batch",

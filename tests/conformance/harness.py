@@ -4,6 +4,7 @@ import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
+from geartrain.analysis.predict.meta_cost import traffic_per_step
 from geartrain.engines.base import Engine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Cluster
@@ -107,15 +108,7 @@ def sent_per_step(record: RunRecord, steps: int, skip: int = 0) -> list[Traffic]
     The one-element shutdown message to a service is excluded. For a service that marks no steps, everything sent while
     any worker was in these steps counts.
     """
-    marked = [log.steps for log in record.logs if log.steps]
-    around = min(marks[skip].begin for marks in marked), max(marks[-1].end for marks in marked)
-    traffic = []
-    for log in record.logs:
-        begin, end = (log.steps[skip].begin, log.steps[-1].end) if log.steps else around
-        ops = [op for op in log.ops if begin <= op.posted < end]
-        total = Traffic(nbytes=sum(op.nbytes for op in ops), messages=sum(op.messages for op in ops))
-        traffic.append(total.amortized(steps - skip))
-    return traffic
+    return list(traffic_per_step(record, skip, steps - skip))
 
 
 def op_without_id(op: CommOp) -> tuple[Any, ...]:

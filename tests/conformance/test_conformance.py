@@ -5,6 +5,7 @@ import math
 import pytest
 import torch
 
+from geartrain.analysis.conformance.suite import ConformanceSuite
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated import region_cache
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -36,7 +37,6 @@ from tests.conformance.harness import (
     op_without_id,
     plain_loop,
     predicted_traffic,
-    resume,
     run,
     sent_per_step,
     train,
@@ -65,6 +65,15 @@ def equal(left, right):
     return len(left) == len(right) and all(torch.equal(a, b) for a, b in zip(left, right, strict=True))
 
 
+def checks(task, workers, *, steps=4, batch=8, tolerance=0.0, cluster=CLUSTER):
+    """Return the checks of `geartrain check`, demanding equal bits by default."""
+    return ConformanceSuite(task=task, cluster=cluster, workers=workers, batch=batch, steps=steps, tolerance=tolerance)
+
+
+def assert_passed(outcome):
+    assert outcome.status == "passed", outcome.message
+
+
 def test_suite_tables_name_known_strategies_and_checks():
     assert set(VARIANTS) <= set(STRATEGY_REGISTRY) and set(EXEMPTIONS) <= set(STRATEGY_REGISTRY)
     assert {check for checks in (*SKIPPED_BY_EFFECT.values(), *EXEMPTIONS.values()) for check in checks} <= CHECKS
@@ -75,8 +84,7 @@ def test_suite_tables_name_known_strategies_and_checks():
 @pytest.mark.parametrize("text", variants_for_check("one_rank"))
 @pytest.mark.parametrize("task", [CurveFitTask(), IntegerGradTask()], ids=lambda task: task.name)
 def test_single_rank_matches_plain_loop(text, task):
-    result = train(SIMULATED, parse(text), task, 1)[0]
-    assert equal(result["weights"], plain_loop(task, steps=4, batch=8))
+    assert_passed(checks(task, 1).check_single_process(parse(text)))
 
 
 @pytest.mark.matrix
@@ -101,28 +109,17 @@ def equivalence_id(value):
 @pytest.mark.matrix
 @pytest.mark.parametrize(("limit", "workers"), equivalence_cases(1, 2, 4), ids=equivalence_id)
 def test_declared_equivalences_hold(limit, workers):
-    special = train(SIMULATED, limit.special_case, integer_task(limit.special_case), workers)
-    other = train(SIMULATED, limit.reference, integer_task(limit.reference), workers)
-    assert equal(special[0]["weights"], other[0]["weights"])
+    assert_passed(checks(integer_task(limit.special_case), workers).check_equivalence(limit))
     if workers <= 2:  # a sum of two has one order only
         task = CurveFitTask(linear=limit.needs_linear_optimizer)
-        special = train(SIMULATED, limit.special_case, task, workers, steps=6)
-        other = train(SIMULATED, limit.reference, task, workers, steps=6)
-        if limit.relation == "equals":
-            assert equal(special[0]["weights"], other[0]["weights"])
-        else:
-            tolerance = {"rtol": limit.tolerance, "atol": limit.tolerance}
-            torch.testing.assert_close(special[0]["weights"], other[0]["weights"], **tolerance)
+        tolerance = 0.0 if limit.relation == "equals" else limit.tolerance
+        assert_passed(checks(task, workers, steps=6, tolerance=tolerance).check_equivalence(limit))
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(("text", "workers"), variant_worker_cases("counted_bytes", 1, 2, 3, 5))
 def test_traffic_matches_analytical_model(text, workers):
-    strategy, task = parse(text), integer_task(parse(text))
-    # With zero compute time, a non-blocking send at the end of a step is counted in the next step.
-    skip, steps = strategy.cycle_steps, 2 * strategy.cycle_steps
-    record = run(SIMULATED, StepRunner(strategy, task, steps=steps, batch=8), workers)
-    assert sent_per_step(record, steps, skip) == list(predicted_traffic(strategy, task, workers))
+    assert_passed(checks(integer_task(parse(text)), workers).check_bytes(parse(text)))
 
 
 # Asynchronous workers receive less often over slow links. DASO's workers take turns and are tested separately.
@@ -137,12 +134,7 @@ LOCKSTEP_VARIANTS = [
 @pytest.mark.parametrize("text", [text for text in LOCKSTEP_VARIANTS if text in FIRST_VARIANTS])
 def test_traffic_matches_analytical_model_with_multiple_nics(text):
     """Uses eight devices on one node and two on the next."""
-    strategy, task = parse(text), integer_task(parse(text))
-    skip, steps = strategy.cycle_steps, 2 * strategy.cycle_steps
-    record = run(SIMULATED, StepRunner(strategy, task, steps=steps, batch=16), 10, cluster=MULTI_NIC_CLUSTER)
-    assert sent_per_step(record, steps, skip) == list(
-        predicted_traffic(strategy, task, 10, batch=16, cluster=MULTI_NIC_CLUSTER)
-    )
+    assert_passed(checks(integer_task(parse(text)), 10, batch=16, cluster=MULTI_NIC_CLUSTER).check_bytes(parse(text)))
 
 
 @pytest.mark.matrix
@@ -157,9 +149,7 @@ def test_three_ranks_agree_with_one_process(text):
 @pytest.mark.matrix
 @pytest.mark.parametrize("text", variants_for_check("several_workers", 16))
 def test_more_ranks_than_elements_in_some_tensors(text):
-    task = integer_task(parse(text))
-    results = train(SIMULATED, parse(text), task, 16, steps=1, batch=16)
-    assert equal(results[0]["weights"], plain_loop(task, steps=1, batch=16))
+    assert_passed(checks(integer_task(parse(text)), 16, steps=1, batch=16).check_single_process(parse(text)))
 
 
 @pytest.mark.matrix
@@ -171,10 +161,9 @@ def test_more_ranks_than_elements_in_some_tensors(text):
     ids=["float32", "float64"],
 )
 def test_matches_single_process_on_global_batch(text, dtype, tolerance):
-    task = CurveFitTask(dtype)
-    result = train(SIMULATED, parse(text), task, 3, steps=20, batch=12)[0]
-    for mine, plain in zip(result["weights"], plain_loop(task, steps=20, batch=12), strict=True):
-        torch.testing.assert_close(mine, plain, rtol=tolerance, atol=tolerance)
+    assert_passed(
+        checks(CurveFitTask(dtype), 3, steps=20, batch=12, tolerance=tolerance).check_single_process(parse(text))
+    )
 
 
 def covered_by_resume_tests(text):
@@ -186,21 +175,13 @@ def covered_by_resume_tests(text):
     "text", [text for text in variants_for_check("resume", 2) if not covered_by_resume_tests(text)]
 )
 def test_resuming_from_state_dict_matches_uninterrupted(text):
-    strategy, task = parse(text), CurveFitTask()
-    whole = train(SIMULATED, strategy, task, 2, steps=5)
-    saved = train(SIMULATED, strategy, task, 2, steps=2)
-    rest = resume(SIMULATED, strategy, task, 2, steps=3, saved=saved)
-    for before, after, full in zip(saved, rest, whole, strict=True):
-        assert before.get("losses", []) + after.get("losses", []) == full.get("losses", [])
-        assert equal(after.get("weights", []), full.get("weights", []))
+    assert_passed(checks(CurveFitTask(), 2).check_resume(parse(text)))
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(("text", "workers"), variant_worker_cases("awkward_parameters", 1, 2, 3))
 def test_unused_frozen_and_tied_parameters(text, workers):
-    task = integer_task(parse(text), awkward=True)
-    result = train(SIMULATED, parse(text), task, workers)[0]
-    assert equal(result["weights"], plain_loop(task, steps=4, batch=8))
+    assert_passed(checks(integer_task(parse(text), awkward=True), workers).check_single_process(parse(text)))
 
 
 @pytest.mark.matrix

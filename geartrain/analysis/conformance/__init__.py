@@ -1,0 +1,1 @@
+"""Conformance checks of a strategy on a task, shared by `geartrain check` and the test suite."""

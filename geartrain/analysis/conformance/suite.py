@@ -1,0 +1,308 @@
+"""`ConformanceSuite`, which checks a strategy's claims by training a task in simulation, with real numerics."""
+
+from __future__ import annotations
+
+import bisect
+import math
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, partial
+from pathlib import Path
+
+import torch
+
+from geartrain.analysis.conformance.probe import ProbeTask, Weights, is_batch_norm
+from geartrain.analysis.conformance.reference import ReferenceRun, distance, train_in_one_process
+from geartrain.analysis.conformance.result import CheckOutcome
+from geartrain.analysis.predict.meta_cost import traffic_per_step
+from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.workload_cache import try_task_workload
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.step_cost import Traffic
+from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.workload.spec import Workload
+from geartrain.training.checkpoint.files import list_checkpoints
+from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.core.strategy import Equivalence, Strategy
+from geartrain.training.task.definition import Task
+from geartrain.training.trainer import Trainer
+
+MAX_CYCLE_STEPS = 32
+"""Runs are extended to two cycles of a periodic strategy unless its cycle is longer than this and than `steps`."""
+
+_SCALAR_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConformanceSuite:
+    """Checks strategies on one task.
+
+    Args:
+        task: The task to train.
+        cluster: The simulated cluster.
+        workers: Number of workers.
+        batch: Global batch size.
+        steps: Steps per run.
+        seed: Seed of the weights and the data.
+        tolerance: Relative and absolute tolerance for each element; 0 demands equal bits. If None, it is measured; see
+            `ReferenceRun`. Resumed runs must always have equal bits.
+    """
+
+    task: Task
+    cluster: Cluster
+    workers: int
+    batch: int
+    steps: int
+    seed: int = 0
+    tolerance: float | None = None
+    _references: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
+
+    def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
+        """Yield the outcome of every check. Errors become outcomes, and a rejection ends the checks."""
+        checks = [
+            ("single_process", partial(self.check_single_process, strategy)),
+            ("resume", partial(self.check_resume, strategy)),
+            ("bytes", partial(self.check_bytes, strategy)),
+            *(("equivalence", partial(self.check_equivalence, claim)) for claim in strategy.equivalences()),
+        ]
+        for name, check in checks:
+            outcome = replace(_outcome_or_error(check), strategy=str(strategy), check=name)
+            if outcome.status == "rejected" and name == "equivalence":  # of other options than the user's
+                outcome = replace(outcome, status="skipped")
+            yield outcome
+            if outcome.status == "rejected":
+                return
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Describes how the task was changed for the comparisons between strategies."""
+        changes = self._noiseless_task.changes
+        return (f"single_process and equivalence ran with {' and '.join(changes)}.",) if changes else ()
+
+    def check_single_process(self, strategy: Strategy) -> CheckOutcome:
+        """Compare with a plain loop on the global batch. Strategies that are not exact run on one worker."""
+        is_exact = strategy.effect == "exact"
+        if not (is_exact or (strategy.matches_single_process and _supports_one_worker(strategy))):
+            return CheckOutcome("skipped", "it does not claim to match a plain loop")
+        workers = self.workers if is_exact else 1
+        outcome = self._compare(
+            f"{workers} worker(s) against a plain loop",
+            partial(self._weights, strategy, workers),
+            lambda steps: train_in_one_process(self._noiseless_task, steps, self.batch, self.seed),
+        )
+        if outcome.status == "differs" and workers > 1:
+            return replace(outcome, message=f"{outcome.message}\n  {self._likely_cause()}")
+        return outcome
+
+    def check_equivalence(self, claim: Equivalence) -> CheckOutcome:
+        """Compare a special case of a strategy with the strategy that it claims to equal."""
+        subject = f"{claim.special_case} against {claim.reference}"
+        if reason := self._unmet_condition(claim):
+            return CheckOutcome("skipped", f"{subject}: {reason}")
+        workers = claim.num_workers or self.workers
+        return self._compare(
+            subject,
+            partial(self._weights, claim.special_case, workers),
+            partial(self._weights, claim.reference, workers),
+        )
+
+    def check_bytes(self, strategy: Strategy) -> CheckOutcome:
+        """Compare each rank's bytes and messages in the second cycle with `Strategy.cost`."""
+        if reason := self._why_traffic_is_unknown(strategy):
+            return CheckOutcome("skipped", reason)
+        assert self._workload is not None
+        placement, cycle = self._placement(strategy, self.workers), strategy.cycle_steps
+        cost_args = (self._workload, placement, self.batch)
+        predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
+        record = self._train(ProbeTask(self.task), strategy, self.workers, 2 * cycle)
+        for rank, (sent, expected) in enumerate(zip(traffic_per_step(record, cycle, cycle), predicted, strict=True)):
+            if not self._is_same_traffic(sent, expected, placement.num_ranks):
+                return CheckOutcome(
+                    "differs",
+                    f"rank {rank} sent {sent.nbytes:.10g} B in {sent.messages:g} messages per step, but cost() gives "
+                    f"{expected.nbytes:.10g} B in {expected.messages:g}",
+                )
+        return CheckOutcome("passed", "traffic against cost()")
+
+    def check_resume(self, strategy: Strategy) -> CheckOutcome:
+        """Compare a run resumed from a checkpoint with the uninterrupted run. The task is not changed."""
+        if strategy.on_lost_worker == "ends":
+            return CheckOutcome("skipped", "its state cannot be saved")
+        # Save inside the second cycle, when a periodic strategy has state of its own.
+        cycle = strategy.cycle_steps if self._covers_cycle(strategy) else 0
+        saved_steps = max(self.steps // 2, cycle + 1)
+
+        def difference(steps: int) -> tuple[str, float] | None:
+            uninterrupted, resumed = ProbeTask(self.task), ProbeTask(self.task)
+            with tempfile.TemporaryDirectory() as directory:
+                first = CheckpointConfig(folder=Path(directory, "first"), every=saved_steps)
+                self._train(uninterrupted, strategy, self.workers, steps, first)
+                second = replace(first, folder=Path(directory, "second"), resume=list_checkpoints(first.folder)[0])
+                self._train(resumed, strategy, self.workers, steps, second)
+            return _first_difference(resumed.weights, uninterrupted.weights, {})
+
+        subject = f"resumed at step {saved_steps} against uninterrupted"
+        outcome = _locate_difference(subject, difference, range(saved_steps, 2 * saved_steps))
+        if outcome.status == "passed" and not cycle:
+            return CheckOutcome("skipped", f"equal in the first steps, but {_long_cycle_advice(strategy)}")
+        return outcome
+
+    def _compare(
+        self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
+    ) -> CheckOutcome:
+        """Compare two functions from a number of steps to the weights after them."""
+        if self._is_always_random:
+            return CheckOutcome("skipped", f"{subject}: the loss draws random numbers even in eval mode")
+
+        def difference(steps: int) -> tuple[str, float] | None:
+            left, right = actual(steps), expected(steps)
+            if self.tolerance is None:
+                return _first_difference(left, right, self._reference(steps).tolerances)
+            close = (name for name in right if torch.allclose(left[name], right[name], self.tolerance, self.tolerance))
+            return _first_difference(left, right, dict.fromkeys(close, math.inf))
+
+        steps = self.steps
+        while self.tolerance is None and not self._reference(steps).is_conclusive:  # rounding errors grow with time
+            if (steps := steps // 2) == 0:
+                return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more --steps")
+        return _locate_difference(f"{subject}, {steps} step(s)", difference, range(steps))
+
+    def _weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
+        self._train(self._noiseless_task, strategy, workers, steps)
+        return self._noiseless_task.weights
+
+    def _train(
+        self, task: ProbeTask, strategy: Strategy, workers: int, steps: int, checkpoints: CheckpointConfig | None = None
+    ) -> RunRecord:
+        placement = self._placement(strategy, workers)
+        if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise there is no need to trace
+            strategy = strategy.resolve_options(self._workload, placement, self.batch)
+        trainer = Trainer(
+            strategy=strategy, task=task, steps=steps, batch=self.batch, seed=self.seed, checkpoints=checkpoints
+        )
+        trainer.check(workers, self.seed)
+        task.weights = {}
+        record = SimulatedEngine().run(
+            trainer, self.cluster, workers=workers, services=placement.services, seed=self.seed
+        )
+        if record.interrupted:
+            raise KeyboardInterrupt
+        if not task.weights:
+            raise RunError(f"{strategy} stopped early, because its weights became NaN or infinite")
+        return record
+
+    def _placement(self, strategy: Strategy, workers: int) -> Placement:
+        return Placement(self.cluster, workers, strategy.roles(workers).services)
+
+    def _reference(self, steps: int) -> ReferenceRun:
+        if steps not in self._references:
+            self._references[steps] = ReferenceRun(self._noiseless_task, steps, self.batch, self.seed)
+        return self._references[steps]
+
+    @cached_property
+    def _noiseless_task(self) -> ProbeTask:
+        return ProbeTask(self.task).without_noise(self.batch)
+
+    @cached_property
+    def _is_always_random(self) -> bool:
+        return bool(self._noiseless_task.changes) and self._noiseless_task.has_random_loss(self.batch)
+
+    @cached_property
+    def _workload(self) -> Workload | None:
+        return try_task_workload(self.task, self.seed)
+
+    @cached_property
+    def _counts_items(self) -> bool:
+        task = self.task
+        return task.compute_loss(task.build_model(self.seed), task.example_batch(self.batch)).items is not None
+
+    def _covers_cycle(self, strategy: Strategy) -> bool:
+        return strategy.cycle_steps <= max(MAX_CYCLE_STEPS, self.steps)
+
+    def _likely_cause(self) -> str:
+        modules = self.task.build_model(self.seed).modules()
+        if not self.task.sync_batch_norm and any(is_batch_norm(module) and module.training for module in modules):
+            return "Batch norm uses each worker's own statistics unless the task sets sync_batch_norm=True."
+        return "If ddp differs too, the loss is not a mean over independent samples, or needs the right item count."
+
+    def _unmet_condition(self, claim: Equivalence) -> str | None:
+        optimizer = self.task.build_optimizer(self.task.build_model(self.seed))
+        if claim.needs_linear_optimizer and type(optimizer) is not torch.optim.SGD:
+            return "it holds only for SGD"
+        both_exact = claim.special_case.effect == claim.reference.effect == "exact"
+        if not both_exact and (self.task.max_grad_norm or self._counts_items):
+            return "it is not claimed with clipping or an item count"
+        return None
+
+    def _why_traffic_is_unknown(self, strategy: Strategy) -> str | None:
+        if not strategy.has_analytical_model:
+            return "it has no cost() to compare with"
+        if strategy.requirements.timing_dependent:
+            return "its messages depend on timing"
+        if not self._covers_cycle(strategy):
+            return _long_cycle_advice(strategy)
+        if self.task.sync_batch_norm:
+            return "cost() omits the messages of sync_batch_norm"
+        if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
+            return "it sends activations, and the shapes of the batches vary"
+        return "the task cannot be traced" if self._workload is None else None
+
+    def _has_varying_shapes(self) -> bool:
+        batches = self.task.batches(0, 1, 1, self.seed)
+        return len({batches.take().shapes for _ in range(2 * self.batch)}) > 1
+
+    def _is_same_traffic(self, sent: Traffic, expected: Traffic, num_ranks: int) -> bool:
+        if self._counts_items or self.task.max_grad_norm or self.task.autocast == torch.float16:
+            return 0 <= sent.nbytes - expected.nbytes <= _SCALAR_BYTES_PER_RANK * num_ranks
+        return sent == expected
+
+
+def _long_cycle_advice(strategy: Strategy) -> str:
+    return f"its cycle is long; shorten its period, or give --steps {strategy.cycle_steps}"
+
+
+def _supports_one_worker(strategy: Strategy) -> bool:
+    try:
+        strategy.roles(1)
+    except StrategyError:
+        return False
+    return True
+
+
+def _outcome_or_error(check: Callable[[], CheckOutcome]) -> CheckOutcome:
+    try:
+        with report_user_errors():
+            return check()
+    except GeartrainError as error:
+        is_unsupported = isinstance(error, StrategyError | PlacementError | TaskError) and error.__cause__ is None
+        return CheckOutcome("rejected" if is_unsupported or isinstance(error, StrategyError) else "failed", str(error))
+
+
+def _first_difference(actual: Weights, expected: Weights, tolerances: dict[str, float]) -> tuple[str, float] | None:
+    """Return the first parameter whose distance exceeds its tolerance (by default 0), and that distance."""
+    for name, weight in expected.items():
+        error = distance(actual[name], weight) if name in actual else math.inf
+        if error > tolerances.get(name, 0.0):
+            return name, error
+    return None
+
+
+def _locate_difference(
+    subject: str, difference: Callable[[int], tuple[str, float] | None], steps: range
+) -> CheckOutcome:
+    """Compare after the last of `steps`, and on a difference search for the step in which it begins.
+
+    Shorter runs are used instead of snapshots, because a strategy's weights are complete only once it has finished.
+    """
+    after = cache(lambda step: difference(step + 1))
+    if after(steps[-1]) is None:
+        return CheckOutcome("passed", subject)
+    step = steps[bisect.bisect_left(steps, True, key=lambda step: after(step) is not None)]
+    mismatch = after(step)
+    assert mismatch is not None
+    name, error = mismatch
+    return CheckOutcome("differs", f"{name} first differs in step {step}, by {error:.2g} ({subject})", step, name)

@@ -1,0 +1,81 @@
+"""`check`, which verifies that strategies train a task as they claim to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from geartrain.analysis.compare.faults import without_events
+from geartrain.analysis.conformance.result import CheckOutcome, CheckReport
+from geartrain.analysis.conformance.suite import ConformanceSuite
+from geartrain.api import user_args
+from geartrain.api.progress import ProgressOption, make_progress
+from geartrain.api.run_config import validate_batch_size
+from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.flag_names import use_argument_names
+from geartrain.common.resource_limits import MAX_SEED, check_int_range, check_ranks
+from geartrain.models.tracing.meta_device import check_models_fit
+from geartrain.training.core.strategy import check_batch_size
+from geartrain.training.task.preflight import validate_task
+from geartrain.training.task.rng import fork_rng
+
+_BATCH_PER_WORKER = 8
+_REFERENCE_MODELS = 2
+
+
+@use_argument_names()
+def check(
+    task: TaskLike = "digits",
+    *,
+    strategies: StrategyLike | Iterable[StrategyLike] = "ddp",
+    workers: int = 2,
+    batch: int | None = None,
+    steps: int = 6,
+    seed: int = 0,
+    cluster: ClusterLike = "ethernet-10g",
+    progress: ProgressOption = None,
+) -> CheckReport:
+    """Check equality with a single process, resuming, bytes sent and declared equivalences, in simulation.
+
+    Args:
+        task: A task's name, "FILE.py:NAME" or a `Task`.
+        strategies: Built-in strategies or your own, as strings or objects.
+        workers: Number of workers.
+        batch: Global batch size. Default: 8 per worker.
+        steps: Steps per run. Runs of periodic strategies are extended to two periods.
+        seed: Seed of the weights and the data.
+        cluster: The simulated cluster, which matters to strategies that follow its topology.
+        progress: See `geartrain.compare`.
+
+    Returns:
+        A report that is true if no check found a problem, so that `assert geartrain.check(task)` is a test.
+
+    Raises:
+        ConfigurationError: If an argument or the task is invalid.
+
+    Example:
+        >>> check("digits", strategies="ddp").status
+        'passed'
+    """
+    workers = user_args.resolve_worker_count(workers)
+    check_ranks(workers, simulated=True)
+    batch = _BATCH_PER_WORKER * workers if batch is None else validate_batch_size(batch)
+    check_int_range("--steps", user_args.require_int("steps", steps), minimum=1)
+    check_int_range("--seed", user_args.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
+    task, candidates = user_args.resolve_task(task), user_args.resolve_strategies(strategies)
+    if not candidates:
+        raise ConfigurationError("nothing to check: give at least one strategy")
+    for strategy in candidates:
+        check_batch_size(strategy, workers, batch)
+    cluster = without_events(user_args.resolve_cluster(cluster, "equal"))
+    warnings = validate_task(task, batch, seed)
+    check_models_fit(task, workers + _REFERENCE_MODELS, "check a smaller model of the same architecture", seed)
+    suite = ConformanceSuite(task=task, cluster=cluster, workers=workers, batch=batch, steps=steps, seed=seed)
+    outcomes: list[CheckOutcome] = []
+    with make_progress(progress, len(candidates)) as reporter, fork_rng():
+        for strategy in candidates:
+            reporter.start(str(strategy))
+            outcomes += suite.run(strategy)
+            reporter.done(str(strategy))
+    subject = f"{user_args.format_task(task)} on {workers} worker(s), batch {batch}"
+    return CheckReport(subject, tuple(outcomes), (*warnings, *suite.notes))

@@ -1,0 +1,119 @@
+"""Tests that `check` accepts correct tasks and strategies, and locates planted mistakes."""
+
+import json
+from dataclasses import dataclass, replace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import geartrain as gt
+from geartrain.analysis.predict.meta_cost import UNEVEN_CYCLES_NOTE
+from geartrain.cli import main
+from geartrain.training.authoring import Equivalence, StepHooks, Strategy
+from tests.training.task.parts import INPUTS, LABELS, make_task, network
+
+
+class ForgetfulHooks(StepHooks):
+    """Stops averaging the last gradient in step 4, and does not save its step counter."""
+
+    def __init__(self, ctx, loop):
+        self.ctx, self.parameters, self.count = ctx, list(loop.model.parameters()), 0
+
+    def after_backward(self):
+        for parameter in self.parameters[: -1 if self.count >= 4 else None]:
+            dist.all_reduce(parameter.grad.div_(self.ctx.num_workers), group=self.ctx.workers)
+        self.count += 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Forgetful(Strategy):
+    name, paper = "forgetful", gt.DDP.paper
+
+    def attach(self, ctx, loop):
+        return ForgetfulHooks(ctx, loop)
+
+    def cost(self, *args):
+        return gt.DDP().cost(*args)  # one bucket instead of one message per tensor
+
+    def equivalences(self):
+        return [Equivalence(self, "close", gt.DDP())]
+
+
+def test_every_check_finds_its_planted_mistake():
+    report = gt.check(make_task(), strategies=Forgetful())
+    assert not report and {o.check: (o.status, o.step, o.parameter) for o in report.outcomes} == {
+        "single_process": ("differs", 4, "2.bias"),
+        "resume": ("differs", 4, "2.bias"),
+        "bytes": ("differs", None, None),
+        "equivalence": ("differs", 4, "2.bias"),
+    }
+
+
+def test_dropout_random_data_autocast_and_amplified_rounding_are_not_differences():
+    task = make_task(
+        model=lambda: network(nn.BatchNorm1d(8), nn.Dropout()),  # the first bias has a gradient of rounding errors
+        train_data=range(40),
+        collate_fn=lambda indices: (INPUTS[indices] + torch.randn(len(indices), 4), LABELS[indices]),
+        optimizer=lambda model: torch.optim.Adam(model.parameters()),
+        autocast=torch.bfloat16,
+        sync_batch_norm=True,
+    )
+    report = gt.check(task)
+    assert report and [outcome.status for outcome in report.outcomes[:2]] == ["passed", "passed"]
+    assert "dropout off" in report.notes[0]
+
+
+def test_comparison_without_updates_is_skipped():
+    task = make_task(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.0))
+    assert gt.check(task, steps=2).outcomes[0].status == "skipped"
+
+
+@pytest.mark.parametrize(
+    ("changes", "code", "status", "step"),
+    [
+        ("", 0, "passed", None),
+        ("loss=lambda model, batch: model(batch[0]).square().sum() / 99", 1, "differs", 0),
+        ("loss=lambda model, batch: cross_entropy(model, batch) + 0 // (len(batch[0]) - 8)", 1, "failed", None),
+    ],
+)
+def test_command_distinguishes_a_difference_from_a_failed_run(changes, code, status, step, workdir, capsys):
+    (workdir / "mine.py").write_text(f"from tests.training.task.parts import *\ntask = make_task({changes})")
+    with pytest.raises(SystemExit) as ended:
+        main(["check", "--task", "mine.py:task", "--steps", "2", "--json"])
+    printed = json.loads(capsys.readouterr().out)
+    assert (ended.value.code or 0, printed["status"], printed["checks"][0]["step"]) == (code, status, step)
+
+
+class StaggeredHooks(StepHooks):
+    """Sends 1,000 bytes every fourth step, from the eighth on, as if two fragments took turns."""
+
+    def __init__(self, ctx):
+        self.ctx, self.count = ctx, 0
+
+    def after_step(self):
+        self.count += 1
+        if self.count >= 8 and self.count % 4 == 0:
+            dist.all_reduce(torch.zeros(250, device=self.ctx.device), group=self.ctx.workers)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Staggered(Strategy):
+    name, paper, effect = "staggered", gt.DDP.paper, "local"
+    period: int = 8
+
+    @property
+    def cycle_steps(self):
+        return self.period
+
+    def attach(self, ctx, loop):
+        return StaggeredHooks(ctx)
+
+
+@pytest.mark.parametrize("simulate", [False, True])
+def test_prediction_skips_the_first_cycle_and_warns_if_cycles_differ(simulate):
+    run = gt.Run(task=make_task(), cluster="ethernet-1g", strategy=Staggered(), workers=2)
+    prediction = run.predict(simulate=simulate)
+    assert prediction.bytes_per_rank == 250 and UNEVEN_CYCLES_NOTE not in prediction.notes
+    assert UNEVEN_CYCLES_NOTE in replace(run, strategy=Staggered(period=3)).predict(simulate=simulate).notes
