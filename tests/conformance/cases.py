@@ -179,7 +179,6 @@ SKIPPED_BY_EFFECT: Mapping[TrainingEffect, Set[str]] = {
 
 EXEMPTIONS = {
     "dear": {"not_finite": "the sum arrives in the next forward, so the other workers stop one step later"},
-    "gear": {"one_rank": "replay, and speeds that differ, are other rules than one update with the whole batch"},
     "spp": {"not_finite": "every worker knows the whole batch, so none has a loss of its own; tested apart"},
     "dpsgd_hybrid": {"counted_bytes": "its server takes a step for each exchange, not for each step; tested apart"},
     "pipeline": {

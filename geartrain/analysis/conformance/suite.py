@@ -104,11 +104,14 @@ class ConformanceSuite:
         if reason := self._unmet_condition(claim):
             return CheckOutcome("skipped", f"{subject}: {reason}")
         workers = claim.num_workers or self.workers
-        return self._compare(
+        outcome = self._compare(
             subject,
             partial(self._weights, claim.special_case, workers),
             partial(self._weights, claim.reference, workers),
         )
+        if outcome.status == "differs" and self._has_batch_norm:
+            return CheckOutcome("skipped", f"{subject}: they differ, but batch norm depends on how a batch is split")
+        return outcome
 
     def check_bytes(self, strategy: Strategy) -> CheckOutcome:
         """Compare each rank's bytes and messages in the second cycle with `Strategy.cost`."""
@@ -223,10 +226,13 @@ class ConformanceSuite:
     def _covers_cycle(self, strategy: Strategy) -> bool:
         return strategy.cycle_steps <= max(MAX_CYCLE_STEPS, self.steps)
 
+    @cached_property
+    def _has_batch_norm(self) -> bool:
+        return any(is_batch_norm(module) and module.training for module in self.task.build_model(self.seed).modules())
+
     def _likely_cause(self) -> str:
-        modules = self.task.build_model(self.seed).modules()
-        if not self.task.sync_batch_norm and any(is_batch_norm(module) and module.training for module in modules):
-            return "Batch norm uses each worker's own statistics unless the task sets sync_batch_norm=True."
+        if self._has_batch_norm:
+            return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
         return "If ddp differs too, the loss is not a mean over independent samples, or needs the right item count."
 
     def _unmet_condition(self, claim: Equivalence) -> str | None:

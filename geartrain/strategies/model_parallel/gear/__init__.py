@@ -110,6 +110,7 @@ class Gear(Strategy):
         section="abstract: the model split, its parts trained separately at different speeds; all else is our choice",
     )
     effect = "asynchronous"
+    matches_single_process = False  # replay and unequal speeds update differently even on one worker
     requirements = Requirements(background_tasks=True, sequential_model=True, modules=True)
     attach_unsupported_reason = (
         "it cuts the model into parts that step at speeds of their own; a loop steps with all of it"
