@@ -69,8 +69,9 @@ class CheckReport(Result):
         yield _wrapped(f"{summary}: {self.subject}", "bold")
         yield from self._messages(_PROBLEMS, "red")
         table = Table("strategy", "check", "result", box=None, pad_edge=False)
-        for outcome in self.outcomes:
-            table.add_row(outcome.strategy, outcome.check, outcome.status)
+        rows = Counter((outcome.strategy, outcome.check, outcome.status) for outcome in self.outcomes)
+        for (strategy, check, status), count in rows.items():
+            table.add_row(strategy, check, status if count == 1 else f"{status} ({count})")
         yield table
         yield from (_wrapped(note, "yellow") for note in self.notes)
         yield from self._messages(("skipped",), "dim")

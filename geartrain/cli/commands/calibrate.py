@@ -321,10 +321,10 @@ def _compute_table(
     if site.exact or not site.is_main_process or options.out is None or device.name != "cpu":
         return None
     from geartrain.analysis.calibration.op_timing import measure_table
-    from geartrain.models.tasks import TASKS
+    from geartrain.models.tasks import get_task
 
     with stage("times of operations, on one core"):
-        return measure_table(TASKS["digits"](), [_TABLE_BATCH], repeats=5 if options.quick else 20)
+        return measure_table(get_task("digits"), [_TABLE_BATCH], repeats=5 if options.quick else 20)
 
 
 @contextmanager

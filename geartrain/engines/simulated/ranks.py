@@ -76,15 +76,17 @@ class HostRngState:
     NumPy's generator is swapped rather than copied, which would take longer than the rest of a thread switch.
     """
 
+    _numpy_random: Any = np.random  # its type stubs omit the functions that swap the generator
+
     def __init__(self, seed: int) -> None:
         self._seed = seed
 
     def save(self) -> Any:
-        return random.getstate(), np.random.get_bit_generator()
+        return random.getstate(), self._numpy_random.get_bit_generator()
 
     def restore(self, state: Any) -> None:
         random.setstate(state[0])
-        np.random.set_bit_generator(state[1])
+        self._numpy_random.set_bit_generator(state[1])
 
     def initial_state(self, rank: int, task_name: str) -> Any:
         seed = derive_seed(self._seed, rank, f"host {task_name}")

@@ -51,7 +51,8 @@ def get_task(name: str) -> Task:
         TaskError: If the file or class cannot be used.
     """
     if name in TASKS:
-        return TASKS[name]()
+        factory: Callable[..., Task] = TASKS[name]  # registered classes supply their own parts
+        return factory()
     if name in WORKLOADS:
         return WorkloadTask(get_workload(name))
     task_name, _, options = name.partition(":")

@@ -39,4 +39,4 @@ def fork_rng(seed: int | None = None) -> Iterator[None]:
 
 
 def _cuda_devices() -> list[int]:
-    return [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    return [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
