@@ -37,6 +37,7 @@ nav:
   - In a notebook: notebook.md
   - Glossary: glossary.md
   - Predict a step: predict.md
+  - Train a model: train.md
   - Sweep: sweep.md
   - Plan a run: plan.md
   - Memory: memory.md

@@ -10,6 +10,8 @@ from .api.run import Run as Run
 from .api.scripts import init as init
 from .api.simulate import simulate as simulate
 from .api.sweep import sweep as sweep
+from .api.train.result import TrainResult as TrainResult
+from .api.train.run import train as train
 from .models.tracing.model import Model as Model
 from .perf.cluster import Cluster as Cluster
 from .perf.workload.spec import Workload as Workload

@@ -39,6 +39,7 @@ def compare(
     evaluate_every: int = 0,
     charge_evaluation: bool = False,
     checkpoint_every: int = 0,
+    keep_models: bool = False,
     out: str | Path | None = None,
     resume: bool = False,
     overwrite: bool = False,
@@ -67,6 +68,7 @@ def compare(
             end.
         charge_evaluation: Count periodic evaluations as training time.
         checkpoint_every: Steps between checkpoints, which are saved in `out`. 0 disables them.
+        keep_models: Save each run's final model as safetensors, in the subfolder `model` of its folder in `out`.
         out: Folder for each run's configuration, step log and timeline.
         resume: Resume the comparison in `out`. Finished runs are loaded; the others continue from their last
             checkpoint.
@@ -98,6 +100,7 @@ def compare(
             evaluate_every=evaluate_every,
             charge_evaluation=charge_evaluation,
             checkpoint_every=checkpoint_every,
+            keep_models=keep_models,
             out=None if out is None else Path(out),
             resume=resume,
             overwrite=overwrite,

@@ -56,6 +56,7 @@ class GridOptions:
     evaluate_every: int = 0
     charge_evaluation: bool = False
     checkpoint_every: int = 0
+    keep_models: bool = False
     out: Path | None = None
     resume: bool = False
     overwrite: bool = False
@@ -112,6 +113,7 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: GridOptions) -> Grid:
         overwrite=options.overwrite,
         resized_from=options.resized_from,
         checkpoint_every=options.checkpoint_every,
+        keep_models=options.keep_models,
         targets=_make_stopping_targets(task, options),
         jobs=_num_parallel_jobs(first, options, model_bytes),
         asked=dict(options.cli_options),

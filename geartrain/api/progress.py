@@ -26,7 +26,8 @@ class ProgressUpdate:
     """The argument passed to a `progress` callback.
 
     Attributes:
-        done, total: Finished and total runs of a comparison, or points of a sweep. Both are 0 for `plan`.
+        done, total: Finished and total runs of a comparison, points of a sweep, or steps of a training.
+            Both are 0 for `plan`.
         text: One line describing what started or finished. Empty if there are too many items to describe.
     """
 
@@ -81,12 +82,8 @@ class LineProgress:
             self._console.print(f"{self._done}/{self._total} {what}", style="dim", markup=False, soft_wrap=True)
 
 
-@contextmanager
-def console_progress(total: int, console: Console) -> Iterator[ProgressReporter]:
-    """Yield a reporter for `total` runs: a progress bar on a terminal, otherwise plain lines."""
-    if not console.is_terminal:
-        yield LineProgress(total, console)
-        return
+def progress_bar(console: Console) -> RichProgress:
+    """Return a bar with a count, the elapsed and remaining time, and a description."""
     columns = (
         SpinnerColumn(),
         BarColumn(bar_width=24),
@@ -96,7 +93,16 @@ def console_progress(total: int, console: Console) -> Iterator[ProgressReporter]
         TimeRemainingColumn(),
         TextColumn("{task.description}", markup=False),
     )
-    with RichProgress(*columns, console=console, transient=True) as progress:
+    return RichProgress(*columns, console=console, transient=True)
+
+
+@contextmanager
+def console_progress(total: int, console: Console) -> Iterator[ProgressReporter]:
+    """Yield a reporter for `total` runs: a progress bar on a terminal, otherwise plain lines."""
+    if not console.is_terminal:
+        yield LineProgress(total, console)
+        return
+    with progress_bar(console) as progress:
         yield BarProgress(progress, progress.add_task("", total=total))
 
 

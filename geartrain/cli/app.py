@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli.commands import calibrate, check, plan, predict, sweep
+from geartrain.cli.commands import calibrate, check, plan, predict, sweep, train
 from geartrain.cli.error_reporting import CommandGroup
 from geartrain.cli.output import OverwriteFlag
 from geartrain.common.usercode.trust import trust_data_files
@@ -23,6 +23,7 @@ app = typer.Typer(
     rich_markup_mode="rich",
     help=(
         "One distributed-training strategy, written once, on any cluster: real, emulated or simulated.\n\n"
+        "train     train a model with one strategy, and save it.\n\n"
         "compare   which strategy is fastest for this model on this cluster?\n\n"
         "predict   how long is a step, does it fit, what bounds it? In a second, without running anything.\n\n"
         "sweep     which strategy wins at which bandwidth, batch size or number of workers?\n\n"
@@ -179,6 +180,9 @@ def compare(
     checkpoint_every: Annotated[
         int, typer.Option(metavar="N", help="Save a checkpoint every N steps, in the --out folder; 0: never.")
     ] = 0,
+    keep_models: Annotated[
+        bool, typer.Option("--keep-models", help="Save each run's final model as safetensors, in the --out folder.")
+    ] = False,
     target_loss: Annotated[
         float | None, typer.Option(metavar="X", help="Stop a run when its loss (mean of 10 steps) is X or lower.")
     ] = None,
@@ -239,6 +243,7 @@ def compare(
         resume=resume,
         overwrite=overwrite,
         checkpoint_every=checkpoint_every,
+        keep_models=keep_models,
         target_loss=target_loss,
         target_metric=target_metric,
         evaluate_every=evaluate_every,
@@ -517,6 +522,7 @@ def export(
 
 
 app.command(epilog=check.EPILOG)(check.check)
+app.command(epilog=train.EPILOG)(train.train)
 app.command(epilog=predict.EPILOG)(predict.predict)
 app.command(epilog=sweep.EPILOG)(sweep.sweep)
 app.command(epilog=plan.EPILOG)(plan.plan)

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
-from geartrain.common.errors import ConfigurationError, NonFiniteLossError, TaskError
+from geartrain.common.errors import ConfigurationError, NonFiniteLossError, RunError, TaskError
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.perf.capture.accounting import always_charged, uncharged
 from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.perf.trace.log import RunRecord
+from geartrain.training.checkpoint.final_model import write_final_weights
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager, read_checkpoint_metadata
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
@@ -26,6 +29,9 @@ from geartrain.training.task.batch import Batches
 from geartrain.training.task.data import ShardedBatches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics
+
+StepCallback = Callable[[int, float | None, dict[str, float]], None]
+"""Receives the number of completed steps, the worker's loss, and the metrics if it evaluated after this step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +48,9 @@ class Trainer:
         checkpoints: Checkpoint and resume configuration.
         targets: Early stopping and periodic evaluation.
         speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
+        task_label: The task with its options, which must match on resume. Defaults to the task's name.
+        weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
+        on_step: Called on worker 0 after each step.
 
     Calling it returns an empty dict on a service. On a worker the keys are:
         losses: This worker's mean loss per step (None on meta tensors). Includes steps before a resume, unless the
@@ -71,6 +80,9 @@ class Trainer:
     checkpoints: CheckpointConfig | None = None
     targets: StoppingTargets | None = None
     speeds: Sequence[float] | None = None
+    task_label: str = ""
+    weights_folder: Path | None = None
+    on_step: StepCallback | None = None
 
     def check(self, num_workers: int, seed: int = 0) -> None:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
@@ -103,7 +115,7 @@ class Trainer:
         """Return the values that must match for a checkpoint to be resumed by this run."""
         return {
             "strategy": str(self.strategy),
-            "task": self.task.name,
+            "task": self.task_label or self.task.name,
             "batch": self.batch,
             "seed": seed,
             "order of the data": self.seed,
@@ -111,6 +123,11 @@ class Trainer:
 
     def __call__(self, ctx: Context) -> dict[str, Any]:
         self._check_options(ctx.num_workers, ctx.seed)
+        if self.weights_folder and not self.weights_folder.is_dir():
+            raise ConfigurationError(
+                f"rank {ctx.rank} does not see the files in {str(self.weights_folder.parent)!r}; "
+                "give --out a folder on a file system that all machines share"
+            )
         if ctx.meta:
             check_supports_meta(self.strategy)
         participant = self.strategy.bind(ctx, self.task)
@@ -128,6 +145,20 @@ class Trainer:
             if checkpoint_manager:
                 checkpoint_manager.close()
             participant.close()
+
+
+def check_finished(record: RunRecord) -> None:
+    """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
+    outcomes = [outcome for outcome in record.results if outcome]
+    stopped = [outcome["stopped"] for outcome in outcomes if outcome["stopped"] is not None]
+    if stopped:
+        error = RunError(f"the weights became NaN or infinite in step {stopped[0]}; lower the learning rate")
+    elif record.interrupted or not outcomes:
+        error = RunError(record.interrupted or "no worker finished the training")
+    else:
+        return
+    error.record = record
+    raise error
 
 
 class DataConfig(Protocol):
@@ -203,6 +234,8 @@ class _WorkerLoop:
                 nonfinite_step = step
                 break
             self._report_step(step, result, begin)
+            if trainer.on_step and ctx.rank == 0:
+                trainer.on_step(step + 1, result.loss, self._monitor.evaluations.get(step, {}) if self._monitor else {})
             if checkpoint_manager and (
                 self._exits_for_resize(step) or (checkpoint_manager.is_due(step + 1) and not self._is_stop_step(step))
             ):
@@ -214,12 +247,7 @@ class _WorkerLoop:
             else None
         )
         if nonfinite_step is None and resize_step is None:
-            self._worker.finish()
-            if trainer.evaluate:
-                self._worker.gather_full_model()
-            if trainer.evaluate and self._is_lowest_live_rank() and not ctx.meta:
-                with uncharged():
-                    metric = evaluate_metrics(trainer.task, self._worker.model)
+            metric = self._finish()
         return {
             "final_loss": self._losses[-1] if self._losses else None,
             "losses": self._losses,
@@ -231,6 +259,19 @@ class _WorkerLoop:
             "evaluations": list(self._monitor.evaluations.items()) if self._monitor else [],
             "time_to_target": self._monitor.time_to_target if self._monitor else None,
         }
+
+    def _finish(self) -> dict[str, float]:
+        """Complete the training, save the final model if requested, and return its metrics on the evaluating worker."""
+        trainer = self._trainer
+        self._worker.finish()
+        if trainer.weights_folder:
+            write_final_weights(self._ctx, self._worker, trainer.weights_folder)
+        if not trainer.evaluate:
+            return {}
+        self._worker.gather_full_model()
+        if self._is_lowest_live_rank() and not self._ctx.meta:
+            return evaluate_metrics(trainer.task, self._worker.model)
+        return {}
 
     def _now(self) -> float:
         return self._ctx.clock.now() - self._paused_seconds

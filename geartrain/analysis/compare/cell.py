@@ -20,13 +20,14 @@ from geartrain.perf.trace.breakdown import RunBreakdown, break_down_run
 from geartrain.perf.trace.files import RUN_FILE, RunFolder, read_checksummed_json, to_jsonable
 from geartrain.perf.trace.log import RunRecord
 from geartrain.perf.trace.means import MeanStep, busiest_rank_bytes, mean_step
+from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, export_final_model, staged_folder
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
     find_last_valid_checkpoint,
     merge_earlier_logs,
     read_checkpoint_metadata,
 )
-from geartrain.training.trainer import Trainer
+from geartrain.training.trainer import Trainer, check_finished
 
 RESULT_KEYS = (
     "strategy",
@@ -289,19 +290,35 @@ def _run(grid: Grid, cell: Cell, folder: RunFolder | None) -> _RunAttempt:
     main = _build_training(grid, cell, checkpoints)
     record: RunRecord | None
     try:
-        engine = grid.engine(cell.cluster)
-        record = engine.run(
-            main, cell.cluster, workers=cell.ranks, services=cell.services, seed=grid.seed, meta=grid.meta
+        record = (
+            _run_and_keep_model(grid, cell, main, folder) if folder and grid.keep_models else _launch(grid, cell, main)
         )
         error, interrupted = record.interrupted, record.interrupted is not None
     except RunError as problem:
         record = problem.record if isinstance(problem.record, RunRecord) else None
-        error, interrupted = str(problem), False
+        error, interrupted = str(problem), record is not None and record.interrupted == str(problem)
     if record:
         record, missing = merge_earlier_logs(record, saved)
         notes += missing
         notes += () if cell.cluster.events else tuple(map(str, record.restarts))  # the report lists injected ones
     return _RunAttempt(record, error, interrupted, notes)
+
+
+def _launch(grid: Grid, cell: Cell, main: Trainer) -> RunRecord:
+    engine = grid.engine(cell.cluster)
+    return engine.run(main, cell.cluster, workers=cell.ranks, services=cell.services, seed=main.seed, meta=grid.meta)
+
+
+def _run_and_keep_model(grid: Grid, cell: Cell, main: Trainer, folder: RunFolder) -> RunRecord:
+    with staged_folder(folder.path / WEIGHTS_DIR) as weights_folder:
+        record = _launch(grid, cell, replace(main, weights_folder=weights_folder))
+        check_finished(record)
+    try:
+        export_final_model(main.task, main.seed, folder.path)
+    except RunError as error:
+        error.record = record  # keep the measurements
+        raise
+    return record
 
 
 def _build_training(grid: Grid, cell: Cell, checkpoints: CheckpointConfig | None) -> Trainer:

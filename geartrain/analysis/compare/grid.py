@@ -94,6 +94,7 @@ class Grid:
         overwrite: Whether to delete an earlier comparison in `out`.
         resized_from: Earlier world sizes whose checkpoints may be resumed.
         checkpoint_every: Steps between checkpoints; 0 disables them.
+        keep_models: Save each run's final model as safetensors, in the subfolder `model` of its folder in `out`.
         targets: Early-stopping targets and evaluation schedule.
         jobs: Number of concurrent simulated runs; above 1, they run in separate processes.
         options: Other options that affect the runs, stored in their records.
@@ -122,6 +123,7 @@ class Grid:
     overwrite: bool = False
     resized_from: Sequence[int] = ()
     checkpoint_every: int = 0
+    keep_models: bool = False
     targets: StoppingTargets | None = None
     jobs: int = 1
     task_warnings: Sequence[str] = ()
@@ -218,6 +220,8 @@ class Grid:
             raise ConfigurationError(f"--checkpoint-every {self.checkpoint_every}: give 1 step or more")
         if self.checkpoint_every and not self.out:
             raise ConfigurationError("--checkpoint-every needs a folder to write to: give --out DIR")
+        if self.keep_models and (self.meta or not self.out):
+            raise ConfigurationError("--keep-models needs --task, which has weights to train, and a folder: --out DIR")
         if self.jobs < 1:
             raise ConfigurationError(f"--jobs {self.jobs}: give at least 1")
         if self.jobs > 1 and self.engine_name != "simulated":
@@ -246,6 +250,7 @@ class Grid:
             **cell.variation,
             "effect": strategy.effect,
             "checkpoint_every": self.checkpoint_every,
+            "keep_models": self.keep_models,
             "files": self.files,
             "targets": None if self.targets is None else asdict(self.targets),
             **self.options,

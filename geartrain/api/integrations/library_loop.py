@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import re
-import shutil
 import warnings
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.api import user_args
+from geartrain.api.integrations.strategy_state import StrategyStateStore
 from geartrain.api.scripts import init
 from geartrain.common.errors import StrategyError
-from geartrain.common.write import report_write_errors
 from geartrain.training.attach.attach import attach, attached
+from geartrain.training.checkpoint.serialization import report_invalid_state
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.strategy import Strategy
 
 STATE_FOLDER_SUFFIX = ".geartrain"
@@ -41,6 +43,7 @@ class LibraryLoop:
         self.optimizer: Optimizer | None = None
         self._skip_unused = skip_unused
         self._attach_context: AbstractContextManager[Optimizer] | None = None
+        self._swapped: list[tuple[Tensor, Tensor]] | None = None  # model tensors, each with its other value
 
     def begin(
         self,
@@ -113,6 +116,52 @@ class LibraryLoop:
         if self.optimizer is not None:
             attached(self.optimizer).apply_pending_updates()
 
+    @property
+    def _replicas_diverge(self) -> bool:
+        return self.strategy.effect in ("local", "gossip") or not attached(self._attached_optimizer).sums_gradients
+
+    @contextmanager
+    def common_model(self) -> Iterator[None]:
+        """Give all workers the same model during this block. Enter it on all workers at the same point.
+
+        Libraries evaluate on all workers but save worker 0's model, which is only consistent if the replicas are equal.
+        Parameters are averaged if they may have diverged, and buffers are worker 0's, as with DDP. Afterwards each
+        worker has its own replica again, so training is not affected.
+        """
+        self.apply_pending_updates()
+        if self.optimizer is None or self._swapped is not None:
+            yield
+            return
+        self._swapped = self._common_values() if self._ctx.num_workers > 1 else []
+        self._swap()
+        try:
+            yield
+        finally:
+            self._swap()
+            self._swapped = None
+
+    def _common_values(self) -> list[tuple[Tensor, Tensor]]:
+        ctx, pairs = self._ctx, []
+        if self._replicas_diverge:
+            attached(self._attached_optimizer).state_dict()  # waits for in-flight communication
+            for parameter in trainable_parameters(self._model):
+                total = parameter.detach().to(torch.promote_types(parameter.dtype, torch.float32), copy=True)
+                dist.all_reduce(total, group=ctx.workers)
+                pairs.append((parameter.data, (total / ctx.num_workers).to("cpu", parameter.dtype)))
+        persistent = self._model.state_dict().keys()
+        for buffer in (buffer for name, buffer in self._model.named_buffers() if name in persistent):
+            value = buffer.clone()
+            dist.broadcast(value, group=ctx.workers, group_src=0)
+            pairs.append((buffer.data, value.cpu()))
+        return pairs
+
+    def _swap(self) -> None:
+        """Switch the model between this worker's replica and the common model."""
+        swapped = self._swapped or []
+        for index, (tensor, other) in enumerate(swapped):
+            swapped[index] = tensor, tensor.to("cpu", copy=True)
+            tensor.copy_(other)
+
     def end(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
         attach_context, self._attach_context = self._attach_context, None
@@ -132,80 +181,45 @@ class LibraryLoop:
     def save(self, folder: Path) -> None:
         """Save each worker's strategy state in `folder`. Call on all workers at the same point.
 
-        The library's checkpoint holds only worker 0's model and optimizer. If replicas diverge between
-        synchronizations, each worker also saves its own here.
+        The library must save its own checkpoint inside `common_model`. It holds only that model and worker 0's
+        optimizer, so if replicas diverge, each worker also saves its own here.
         """
         if self.optimizer is None:
             return
-        from geartrain.training.checkpoint.serialization import (
-            write_state,  # as slow to import as PyTorch itself
-        )
-
-        step_hooks = attached(self.optimizer)
-        state: dict[str, Any] = {"attachment": step_hooks.state_dict()}
-        if not state["attachment"]:
-            return
-        if not step_hooks.sums_gradients:
-            state.update(model=self._model.state_dict(), optimizer=self._attached_optimizer.state_dict())
-        ctx = self._ctx
-        with report_write_errors(folder):
-            folder.mkdir(parents=True, exist_ok=True)
-            for old in folder.iterdir():
-                rank, num_workers = _parse_rank_and_size(old)
-                if rank == ctx.rank or (ctx.rank == 0 and num_workers != ctx.num_workers):
-                    shutil.rmtree(old, ignore_errors=True)
-        write_state(folder / f"worker-{ctx.rank}-of-{ctx.num_workers}", state)
+        with self.common_model():
+            store = StrategyStateStore(folder, self._ctx, self.strategy, self._model)
+            self._swap()
+            try:
+                state: dict[str, Any] = {"attachment": attached(self.optimizer).state_dict()}
+                if self._replicas_diverge:
+                    state.update(model=self._model.state_dict(), optimizer=self.optimizer.state_dict())
+                store.write(state if any(state.values()) else None)
+            finally:
+                self._swap()
 
     def load(self, folder: Path) -> None:
         """Restore the state written by `save`, resharding it if the number of workers has changed.
 
         Call on all workers at the same point, after the library has restored the model and optimizer.
+
+        Raises:
+            StrategyError: If the state is incomplete, damaged, or from another strategy or checkpoint.
         """
         if self.optimizer is None:
             return
-        state_folders = sorted(folder.iterdir(), key=_parse_rank_and_size) if folder.is_dir() else []
-        if not state_folders:
-            if attached(self._attached_optimizer).state_dict():
+        step_hooks = attached(self.optimizer)
+        state = StrategyStateStore(folder, self._ctx, self.strategy, self._model).read()
+        if state is None:
+            if step_hooks.state_dict():
                 warnings.warn(
                     f"there is no state of {self.strategy.name} in {str(folder)!r}, so the strategy restarts from "
                     "the weights of the checkpoint",
                     stacklevel=2,
                 )
             return
-        if len(state_folders) != _parse_rank_and_size(state_folders[0])[1]:
-            raise StrategyError(
-                f"{str(folder)!r} has the state of {len(state_folders)} of "
-                f"{_parse_rank_and_size(state_folders[0])[1]} workers; copy those of all "
-                "machines into it, or move it away to restart the strategy from the weights of the checkpoint"
-            )
-        states = _LazyStrategyStates(state_folders)
-        ctx = self._ctx
-        if len(state_folders) == ctx.num_workers:
-            state = states[ctx.rank]
-        else:
-            state = self.strategy.reshard_state(states, ctx.rank, ctx.num_workers)
-        if "model" in state:
-            self._model.load_state_dict(state["model"])
-            self._attached_optimizer.load_state_dict(state["optimizer"])
-        attached(self._attached_optimizer).load_state_dict(state["attachment"])
-
-
-class _LazyStrategyStates(Sequence[dict[str, Any]]):
-    """The saved strategy states of all workers, each read from disk on access."""
-
-    def __init__(self, folders: Sequence[Path]) -> None:
-        self._folders = folders
-
-    def __len__(self) -> int:
-        return len(self._folders)
-
-    def __getitem__(self, worker: Any) -> Any:
-        from geartrain.training.checkpoint.serialization import read_state  # slow to import
-
-        return read_state(self._folders[worker])
-
-
-def _parse_rank_and_size(folder: Path) -> tuple[int, int]:
-    """Return `(rank, num_workers)` from a state folder's name, or `(-1, -1)` if it does not match."""
-    match = re.fullmatch(r"worker-(\d+)-of-(\d+)", folder.name)
-    return (int(match[1]), int(match[2])) if match else (-1, -1)
+        with report_invalid_state(folder):
+            if "model" in state:
+                self._model.load_state_dict(state["model"])
+                self.optimizer.load_state_dict(state["optimizer"])
+            if state["attachment"]:
+                step_hooks.load_state_dict(state["attachment"])

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
 from lightning.pytorch.strategies import DDPStrategy
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.api.integrations.library_loop import STATE_FOLDER_SUFFIX, LibraryLoop
@@ -53,6 +53,7 @@ class GeartrainStrategy(DDPStrategy):
         super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
         self._loop = LibraryLoop(strategy, skip_unused=skip_unused)
         self._accumulating = False
+        self._validation = ExitStack()
 
     def configure_ddp(self) -> None:
         """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
@@ -93,7 +94,11 @@ class GeartrainStrategy(DDPStrategy):
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
-        self._loop.apply_pending_updates()
+        self._validation.enter_context(self._loop.common_model())
+
+    def on_validation_end(self) -> None:
+        super().on_validation_end()
+        self._validation.close()
 
     def on_train_end(self) -> None:
         super().on_train_end()
@@ -101,12 +106,18 @@ class GeartrainStrategy(DDPStrategy):
 
     def teardown(self) -> None:
         """Detach the strategy. Lightning also calls this after errors."""
+        self._validation.close()
         self._loop.abort()
         super().teardown()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        self._loop.apply_pending_updates()
-        state: dict[str, Any] = super().lightning_module_state_dict()
+        """Return the model that validation sees at this step."""
+        with self._loop.common_model():
+            state: dict[str, Any] = super().lightning_module_state_dict()
+            if self._loop.optimizer is not None and self.is_global_zero:  # the block ends before the state is written
+                state.update(
+                    {key: value.to("cpu", copy=True) for key, value in state.items() if isinstance(value, Tensor)}
+                )
         return state
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
@@ -184,14 +195,14 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         self._loop.end()
         self._optimizers.clear()
 
-    def apply_pending_updates(self) -> None:
-        """Apply updates that strategies such as `dear` defer. Call on all workers before evaluation."""
-        self._loop.apply_pending_updates()
+    def common_model(self) -> AbstractContextManager[None]:
+        """Return a context in which all workers have the model that `fabric.save` saves. Evaluate inside it."""
+        return self._loop.common_model()
 
     def save_checkpoint(self, path: str | Path, state: dict[str, Any], *options: Any, **named: Any) -> None:
-        self._loop.apply_pending_updates()
-        super().save_checkpoint(path, state, *options, **named)
-        self._loop.save(_state_folder_for(path))
+        with self._loop.common_model():
+            super().save_checkpoint(path, state, *options, **named)
+            self._loop.save(_state_folder_for(path))
 
     def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
         remainder = super().load_checkpoint(path, state, *options, **named)

@@ -87,9 +87,9 @@ class GeartrainTrainer(Trainer):
             self.optimizer.optimizer = self._original_optimizer
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
-        """Apply deferred updates before evaluation or prediction."""
-        self._loop.apply_pending_updates()
-        return super().evaluation_loop(*args, **options)
+        """Evaluate or predict with the model that a checkpoint at this step holds."""
+        with self._loop.common_model():
+            return super().evaluation_loop(*args, **options)
 
     # --- overrides of private Trainer methods ---
 
@@ -101,8 +101,8 @@ class GeartrainTrainer(Trainer):
         return wrapped
 
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
-        self._loop.apply_pending_updates()
-        super()._save_checkpoint(*args, **options)
+        with self._loop.common_model():
+            super()._save_checkpoint(*args, **options)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)

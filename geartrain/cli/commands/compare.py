@@ -42,6 +42,7 @@ class CompareOptions:
     resume: Path | None = None
     overwrite: bool = False
     checkpoint_every: int = 0
+    keep_models: bool = False
     target_loss: float | None = None
     target_metric: float | None = None
     evaluate_every: int = 0
@@ -147,6 +148,7 @@ def grid_from_options(options: CompareOptions) -> Grid:
         evaluate_every=options.evaluate_every,
         charge_evaluation=options.charge_evaluation,
         checkpoint_every=options.checkpoint_every,
+        keep_models=options.keep_models,
         out=options.out,
         resume=options.resume is not None,
         overwrite=options.overwrite,

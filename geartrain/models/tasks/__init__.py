@@ -12,10 +12,11 @@ from typing import Any, get_type_hints
 from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.common.plugins import PluginRegistry
 from geartrain.common.resource_limits import check_int_range
-from geartrain.common.spec_string import parse_int, parse_key_values
+from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
 from geartrain.common.usercode.loader import import_user_file
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.models import WORKLOADS, get_workload
+from geartrain.models.tasks.causal_lm import CausalLM
 from geartrain.models.tasks.characters import Characters
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tasks.packages_text import PackagesText
@@ -25,6 +26,7 @@ from geartrain.training.task.rng import fork_rng
 
 TASKS: Mapping[str, type[Task]] = PluginRegistry(
     {
+        "causal-lm": CausalLM,
         "characters": Characters,
         "digits": Digits,
         "packages-text": PackagesText,
@@ -37,6 +39,13 @@ TASKS: Mapping[str, type[Task]] = PluginRegistry(
 
 The first docstring line describes a task, and its `source` gives its origin.
 """
+
+_OPTION_PARSERS: Mapping[type, tuple[Callable[[str], Any], str]] = {
+    bool: ({"true": True, "false": False}.__getitem__, "true or false"),
+    int: (parse_int, "an integer"),
+    float: (parse_float, "a number"),
+    str: (str, "a string"),
+}
 
 
 def get_task(name: str) -> Task:
@@ -65,7 +74,7 @@ def get_task(name: str) -> Task:
 
 
 def _parse_task_options(name: str, text: str) -> dict[str, Any]:
-    """Parse the integer and boolean options of a registered task from `key=value,key=value`."""
+    """Parse the options of a registered task from `key=value,key=value`."""
     task_class = TASKS[name]
     hints = get_type_hints(task_class)
     option_types: dict[str, Any] = (
@@ -75,12 +84,12 @@ def _parse_task_options(name: str, text: str) -> dict[str, Any]:
     for key, value in parse_key_values(text, f"{name}:{text}", TaskError).items():
         if key not in option_types:
             raise UnknownNameError(f"option of task {name!r}", key, option_types)
+        parse, expected = _OPTION_PARSERS.get(option_types[key], _OPTION_PARSERS[int])
         try:
-            values[key] = {"true": True, "false": False}[value] if option_types[key] is bool else parse_int(value)
+            values[key] = parse(value)
         except (KeyError, ValueError):
-            expected = "true or false" if option_types[key] is bool else "an integer"
             raise TaskError(f"{name}: {key}={value!r} does not fit; give {expected}") from None
-        if option_types[key] is not bool:
+        if parse is parse_int:
             check_int_range(f"{name}: {key}", values[key], minimum=0)
     return values
 

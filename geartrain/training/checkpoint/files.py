@@ -10,13 +10,11 @@ FOLDER/log/00000020-000.json            the rank's log since the previous checkp
 from __future__ import annotations
 
 import hashlib
-import os
 import shutil
 import warnings
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -24,6 +22,7 @@ from pydantic import Field, NonNegativeFloat, NonNegativeInt
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import validate_dataclass
+from geartrain.common.write import check_no_symlinks
 from geartrain.perf.trace.files import read_checksummed_json
 from geartrain.perf.trace.log import RunRecord
 from geartrain.perf.trace.log_segments import LogSegment, load_log_segment, merge_log_segments
@@ -97,7 +96,7 @@ class CheckpointMetadata:
 
     def verify_checksums(self, position: int | None = None) -> None:
         """Raise `ConfigurationError` for the first corrupt state file of `ranks[position]`, or of any rank."""
-        check_no_links(self.path)
+        check_no_symlinks(self.path)
         prefix = "" if position is None else f"{self.state_folder(position).name}/"
         for name, checksum in self.state.items():
             if name.startswith(prefix) and file_checksum(self.path / name) != checksum:
@@ -133,7 +132,7 @@ def list_checkpoints(folder: Path) -> list[Path]:
 
 def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ...]]:
     """Return the newest checkpoint with valid checksums, and an error message for each newer one."""
-    check_no_links(folder)
+    check_no_symlinks(folder)
     problems: list[str] = []
     for path in reversed(list_checkpoints(folder)):
         try:
@@ -153,17 +152,6 @@ def latest_checkpoint(folder: Path) -> Path | None:
             f"{problem}; {'the one before it is used' if checkpoint else 'there is none before it'}", stacklevel=2
         )
     return checkpoint
-
-
-def check_no_links(folder: Path) -> None:
-    """Raise `ConfigurationError` if `folder` or anything in it is a symbolic link, which could lead out of the run."""
-    contents = (Path(parent, name) for parent, folders, files in os.walk(folder) for name in folders + files)
-    for path in chain([folder], contents):
-        if path.is_symlink():
-            raise ConfigurationError(
-                f"{str(path)!r} is a symbolic link; checkpoints are not read, written or deleted through links\n"
-                "  replace it with a copy, or put the whole run folder on the other disk"
-            )
 
 
 def file_checksum(path: Path) -> str:

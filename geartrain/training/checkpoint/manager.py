@@ -23,7 +23,13 @@ import numpy as np
 import torch
 
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.write import lock_folder, make_folder, report_write_errors, write_files_atomically
+from geartrain.common.write import (
+    check_no_symlinks,
+    lock_folder,
+    make_folder,
+    report_write_errors,
+    write_files_atomically,
+)
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.trace.files import checksummed_json
 from geartrain.perf.trace.log_segments import LogSegmenter, dump_log_segment
@@ -33,7 +39,6 @@ from geartrain.training.checkpoint.files import (
     LOG_DIR,
     METADATA_FILE,
     STAGING_DIR,
-    check_no_links,
     checkpoint_path,
     file_checksum,
     folder_checksums,
@@ -66,6 +71,7 @@ class CheckpointConfig:
     Args:
         folder: Checkpoint folder, used by this run only.
         every: Steps between checkpoints. 0 disables periodic saving.
+        last_step: Also save after this many steps, unless `every` is 0.
         resume: Checkpoint to resume from; see `latest_checkpoint`. None starts from scratch and discards the
             checkpoints in the folder.
         resume_time: Clock time in seconds at which the run resumes. Defaults to the time of the checkpoint.
@@ -73,6 +79,7 @@ class CheckpointConfig:
 
     folder: Path
     every: int = 0
+    last_step: int | None = None
     resume: Path | None = None
     resume_time: float | None = None
 
@@ -114,7 +121,7 @@ class CheckpointManager:
         self._saving_enabled = config.every > 0 or ctx.control_plane.elastic
         self._folder_lock = ExitStack()
         if ctx.rank == 0 and self._saving_enabled:
-            check_no_links(config.folder)
+            check_no_symlinks(config.folder)
             make_folder(config.folder)
             self._folder_lock.enter_context(lock_folder(config.folder))
             with report_write_errors(config.folder):
@@ -139,7 +146,7 @@ class CheckpointManager:
 
     def is_due(self, steps: int) -> bool:
         """Return whether a checkpoint should be saved after `steps` steps."""
-        return self._config.every > 0 and steps % self._config.every == 0
+        return self._config.every > 0 and (steps % self._config.every == 0 or steps == self._config.last_step)
 
     def restore(self, worker: Worker, load_state: Callable[[dict[str, Any]], None]) -> None:
         """Pass the state that was given to `save` to `load_state`, and restore the RNG state and the clock.
@@ -164,7 +171,7 @@ class CheckpointManager:
         rank = self._ctx.rank
         if self.has_same_layout:
             return read_rank_state(saved, rank, template)
-        state = {**read_state(saved.state_folder(0)), "random": None}
+        state: dict[str, Any] = {**read_state(saved.state_folder(0)), "random": None}
         if self._strategy.portable_state:
             # The saved RNG states are not used, because different ranks have to agree on theirs in the new layout.
             selected = select_parameters(saved.path, state["worker"], template)

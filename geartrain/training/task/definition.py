@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -272,6 +273,9 @@ class Task(Cloudpickled):
         They follow `split_points()` if defined, and the module structure otherwise.
         """
         return untraced_blocks(model, self.split_points())
+
+    def save_assets(self, folder: Path) -> None:
+        """Save files that belong with the trained model in `folder`, such as a tokenizer. The default saves none."""
 
     def _require(self, argument: str, part: _T | None) -> _T:
         if part is None:

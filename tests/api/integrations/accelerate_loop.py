@@ -43,7 +43,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
             data.set_epoch(epoch)
             total = torch.zeros(())
             for inputs, labels in data:
-                with accelerator.num_microbatches(model):
+                with accelerator.accumulate(model):
                     loss = nn.functional.cross_entropy(model(inputs), labels)
                     accelerator.backward(loss)
                     if accelerator.sync_gradients:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(1200)]
 DOCS = Path(__file__).parents[3] / "docs"
 PROGRAM = re.compile(r'^```python title="(\w+\.py)"\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 COMMANDS = re.compile(r"^```bash\n(.*?)^```$", re.MULTILINE | re.DOTALL)

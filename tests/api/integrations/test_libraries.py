@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(1200)]
 HERE = Path(__file__).parent
 CASES = {
-    "lightning_trainer": ["ddp", "ddp num_microbatches=4"],
-    "fabric_loop": ["ddp", "ddp num_microbatches=2"],
-    "hf_trainer": ["ddp", "ddp num_microbatches=4 bf16=1"],
-    "accelerate_loop": ["ddp", "ddp num_microbatches=4"],
+    "lightning_trainer": ["ddp", "ddp accumulate=4"],
+    "fabric_loop": ["ddp", "ddp accumulate=2"],
+    "hf_trainer": ["ddp", "ddp accumulate=4 bf16=1"],
+    "accelerate_loop": ["ddp", "ddp accumulate=4"],
 }
 LIBRARIES = dict.fromkeys(CASES, "lightning") | {"hf_trainer": "transformers", "accelerate_loop": "accelerate"}
 
@@ -28,7 +28,15 @@ def test_a_library_trains_with_strategies(script, tmp_path):
     equal = [case.replace("ddp", "synchronous") for case in own]
     methods = ["diloco:period=3", "powersgd"]
     resumed = [f"{method} resume=1" for method in methods]
-    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", str(HERE / f"{script}.py")]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        str(HERE / f"{script}.py"),
+    ]
     done = subprocess.run(
         [*command, str(tmp_path), *own, *equal, *methods, *resumed], capture_output=True, text=True, timeout=1100
     )

@@ -1,5 +1,7 @@
 """Compares `LibraryLoop` with `attach`, without any third-party library."""
 
+from copy import deepcopy
+
 import pytest
 import torch
 from torch import nn
@@ -41,7 +43,9 @@ def weights(model):
     return [parameter.detach().clone() for parameter in model.parameters()]
 
 
-@pytest.mark.parametrize("strategy", ["synchronous", "diloco:period=3", "top_k:density=0.3", "dear"])
+@pytest.mark.parametrize(
+    "strategy", ["synchronous", "diloco:period=3", "top_k:density=0.3", "dear", "dpsgd", "dasgd", "dreamddp"]
+)
 def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
@@ -52,9 +56,9 @@ def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
         model, optimizer = make_model_and_optimizer(ctx)
         loop = begin_loop(strategy, model, optimizer)
         run_steps(model, loop.optimizer, ctx, range(2))
-        loop.apply_pending_updates()
-        loop.save(tmp_path / "state")
-        of_library = [model.state_dict(), optimizer.state_dict()] if ctx.rank == 0 else [None, None]
+        with loop.common_model():
+            loop.save(tmp_path / "state")
+            of_library = deepcopy([model.state_dict(), optimizer.state_dict()])
         torch.distributed.broadcast_object_list(of_library, group=ctx.workers, group_src=0)
         loop.abort()
 
@@ -71,30 +75,47 @@ def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
         assert all(torch.equal(a, b) for a, b in zip(expected, found, strict=True))
 
 
-def test_resume_with_different_worker_count(tmp_path):
-    def save(ctx):
+def train_and_save(folder, strategy="diloco:period=3", saved=None, workers=2):
+    """Train two steps, after resuming if `saved` is a model's state. Returns each worker's saved and final weights."""
+
+    def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
-        loop = begin_loop("diloco:period=3", model, optimizer)
+        model.load_state_dict(saved or model.state_dict())
+        loop = begin_loop(strategy, model, optimizer)
+        if saved:
+            loop.load(folder)
         run_steps(model, loop.optimizer, ctx, range(2))
-        loop.save(tmp_path)
+        with loop.common_model():
+            loop.save(folder)
+            state = deepcopy(model.state_dict())
         loop.end()
+        return state, weights(model)
 
-    def load(ctx):
-        model, optimizer = make_model_and_optimizer(ctx)
-        loop = begin_loop("diloco:period=3", model, optimizer)
-        loop.load(tmp_path)
-        run_steps(model, loop.optimizer, ctx, range(2, 4))
-        loop.save(tmp_path)
-        loop.end()
-        return weights(model)
+    return run(main, workers)
 
-    run(save)
-    first, *others = run(load, 3)
+
+def test_foreign_or_damaged_state_raises(tmp_path):
+    (saved, _), (other, _) = train_and_save(tmp_path)
+    torch.testing.assert_close(saved, other, rtol=0, atol=0)
+    for strategy in ("powersgd", "synchronous", "diloco:period=4"):
+        with pytest.raises(StrategyError, match="saved by diloco:period=3"):
+            train_and_save(tmp_path, strategy, saved)
+    with pytest.raises(StrategyError, match="belongs to another checkpoint"):
+        train_and_save(tmp_path, saved={name: tensor + 1 for name, tensor in saved.items()})
+    file = tmp_path / "worker-1-of-2" / "state.safetensors"
+    file.write_bytes(file.read_bytes()[:-4] + b"1234")
+    with pytest.raises(StrategyError, match="is damaged"):
+        train_and_save(tmp_path, saved=saved)
+
+
+def test_resume_with_different_worker_count(tmp_path):
+    saved, _ = train_and_save(tmp_path)[0]
+    first, *others = (final for _, final in train_and_save(tmp_path, saved=saved, workers=3))
     assert all(torch.equal(a, b) for other in others for a, b in zip(first, other, strict=True))
     assert sorted(path.name for path in tmp_path.iterdir()) == [f"worker-{worker}-of-3" for worker in range(3)]
     (tmp_path / "worker-1-of-3").rename(tmp_path.parent / "elsewhere")
     with pytest.raises(StrategyError, match="state of 2 of 3 workers"):
-        run(load, 3)
+        train_and_save(tmp_path, saved=saved, workers=3)
 
 
 @pytest.mark.parametrize(

@@ -203,6 +203,9 @@ class PipelineStageWorker(Worker):
                     dist.broadcast(tensor.detach(), group=self._group, group_src=chunk % self._layout.pp)
         return full_model
 
+    def model_state_dict(self) -> dict[str, Any]:
+        return self._gather_stages().state_dict()
+
     def state_dict(self) -> dict[str, Any]:
         return self._optimizer.state_dict()
 

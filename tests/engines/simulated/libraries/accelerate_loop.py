@@ -24,7 +24,7 @@ me = accelerator.process_index
 def epoch(number):
     model.train()
     for step, (inputs, labels) in enumerate(data):
-        with accelerator.num_microbatches(model):
+        with accelerator.accumulate(model):
             loss = nn.functional.cross_entropy(model(inputs), labels)
             accelerator.backward(loss)
             if accelerator.sync_gradients:

@@ -1,0 +1,121 @@
+"""The files that hold a strategy's state next to a checkpoint of a third-party library."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from geartrain.common.errors import ConfigurationError, StrategyError
+from geartrain.common.read import validate_dataclass
+from geartrain.common.write import check_no_symlinks, write_files_atomically
+from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
+from geartrain.training.checkpoint.files import Checksums, file_checksum, folder_checksums
+from geartrain.training.checkpoint.resharding import LazyStates
+from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
+from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy
+
+_MANIFEST_FILE = "manifest.json"
+
+
+@dataclass(frozen=True)
+class _StateManifest:
+    """Describes one worker's state. `model` is a digest of the weights in the library's checkpoint."""
+
+    strategy: str
+    model: str
+    files: Checksums
+
+
+class StrategyStateStore:
+    """Reads and writes a folder that has a subfolder `worker-R-of-N` for each worker.
+
+    Args:
+        model: The model, which must currently have the weights of the library's checkpoint.
+    """
+
+    def __init__(self, folder: Path, ctx: Context, strategy: Strategy, model: nn.Module) -> None:
+        check_no_symlinks(folder)
+        self._folder, self._ctx, self._strategy = folder, ctx, strategy
+        self._model_digest = _weights_digest(model)
+
+    def _saved_workers(self) -> dict[tuple[int, int], Path]:
+        """Return the subfolders by rank and number of workers, in rank order."""
+        matches = [re.fullmatch(r"worker-(\d+)-of-(\d+)", path.name) for path in self._folder.glob("worker-*")]
+        return dict(sorted(((int(match[1]), int(match[2])), self._folder / match[0]) for match in matches if match))
+
+    def write(self, state: dict[str, Any] | None) -> None:
+        """Replace this worker's saved state, or only delete it if `state` is None. Call on all workers."""
+        ctx = self._ctx
+        self._count_workers(True)  # no worker is still looking at the old files
+        for (rank, num_workers), old in self._saved_workers().items():
+            if rank == ctx.rank or (ctx.rank == 0 and num_workers != ctx.num_workers):
+                shutil.rmtree(old, ignore_errors=True)
+        if state is not None:
+            folder = self._folder / f"worker-{ctx.rank}-of-{ctx.num_workers}"
+            write_state(folder, state)
+            manifest = _StateManifest(str(self._strategy), self._model_digest, folder_checksums(folder, folder))
+            write_files_atomically({folder / _MANIFEST_FILE: checksummed_json(asdict(manifest))})
+        self._count_workers(True)  # the library may move or load the checkpoint next
+
+    def read(self) -> dict[str, Any] | None:
+        """Return this worker's state, or None if there is none. If one worker fails, all raise `StrategyError`."""
+        state, problem = None, ""
+        try:
+            state = self._read_own_state()
+        except ConfigurationError as error:
+            problem = str(error).splitlines()[0]
+        if self._count_workers(bool(problem)) or 0 < self._count_workers(state is None) < self._ctx.num_workers:
+            raise StrategyError(
+                f"cannot resume from the strategy state in {str(self._folder)!r}: "
+                f"{problem or 'that of another worker is damaged or missing'}\n"
+                "  use another checkpoint, or move this folder away to restart the strategy from the saved weights"
+            )
+        return state
+
+    def _count_workers(self, condition: bool) -> int:
+        count = torch.tensor([int(condition)], device=self._ctx.device)
+        dist.all_reduce(count, group=self._ctx.workers)
+        return int(count)
+
+    def _read_own_state(self) -> dict[str, Any] | None:
+        ctx, saved = self._ctx, self._saved_workers()
+        if not saved:
+            return None
+        if list(saved) != [(rank, len(saved)) for rank in range(len(saved))]:
+            raise StrategyError(
+                f"it has the state of {len(saved)} of {min(saved)[1]} workers; copy those of all machines into it"
+            )
+        states = LazyStates(len(saved), lambda rank: self._read_verified(saved[rank, len(saved)]))
+        if len(saved) == ctx.num_workers:
+            return dict(states[ctx.rank])
+        with report_invalid_state(self._folder):
+            return self._strategy.reshard_state(states, ctx.rank, ctx.num_workers)
+
+    def _read_verified(self, folder: Path) -> dict[str, Any]:
+        path, description = folder / _MANIFEST_FILE, "strategy state"
+        content = read_checksummed_json(path, description)
+        manifest = validate_dataclass(_StateManifest, content, repr(str(path)), description, StrategyError)
+        if manifest.strategy != str(self._strategy):
+            raise StrategyError(f"it was saved by {manifest.strategy}, and this run uses {self._strategy}")
+        if manifest.model != self._model_digest:
+            raise StrategyError("it belongs to another checkpoint, with different weights")
+        for name, checksum in manifest.files.items():
+            if file_checksum(folder / name) != checksum:
+                raise StrategyError(f"{folder.name}/{name} is damaged")
+        return read_state(folder)
+
+
+def _weights_digest(model: nn.Module) -> str:
+    """Return a digest of the first values of each trainable parameter, which is enough to tell checkpoints apart."""
+    values = [parameter.detach().flatten()[:64].tolist() for parameter in trainable_parameters(model)]
+    return hashlib.sha256(repr(values).encode()).hexdigest()

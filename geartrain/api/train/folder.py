@@ -1,0 +1,49 @@
+"""The output folder of a training, and the rules that keep earlier results from being lost."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from geartrain.analysis.compare.cell import CHECKPOINT_DIR
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.write import output_folder
+from geartrain.training.checkpoint.files import (
+    CheckpointMetadata,
+    find_last_valid_checkpoint,
+    list_checkpoints,
+    read_checkpoint_metadata,
+)
+from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
+
+RESULT_FILE = "result.json"
+
+_RESULTS = (MODEL_DIR, WEIGHTS_DIR, RESULT_FILE)
+
+
+@contextmanager
+def open_train_folder(out: Path | None, *, resume: bool, overwrite: bool) -> Iterator[Path]:
+    """Yield `out`, locked against other runs, or a temporary folder if it is None."""
+    if out is None:
+        with tempfile.TemporaryDirectory(prefix="geartrain-") as folder:
+            yield Path(folder)
+        return
+    with output_folder(out, (CHECKPOINT_DIR, *_RESULTS), resume=resume, overwrite=overwrite):
+        yield out
+
+
+def find_resume_point(folder: Path) -> tuple[CheckpointMetadata | None, tuple[str, ...]]:
+    """Return the checkpoint to resume from, if any, and notes for the user.
+
+    Raises:
+        ConfigurationError: If there is none, and starting from the first step would replace earlier work.
+    """
+    checkpoint, problems = find_last_valid_checkpoint(folder / CHECKPOINT_DIR)
+    if checkpoint:
+        return read_checkpoint_metadata(checkpoint), tuple(f"{text}; using {checkpoint.name}" for text in problems)
+    if list_checkpoints(folder / CHECKPOINT_DIR) or any((folder / name).exists() for name in _RESULTS):
+        reason = problems[0] if problems else f"{str(folder)!r} has results, but no checkpoint"
+        raise ConfigurationError(f"cannot resume: {reason}\n  start again with --overwrite, or in another folder")
+    return None, (f"{str(folder)!r} has no checkpoint to resume; starting at step 1",)

@@ -1,0 +1,90 @@
+"""Step-by-step progress of a training. Worker 0 appends to a file, which the calling process follows."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from rich.console import Console
+
+from geartrain.api.progress import ProgressOption, ProgressUpdate, progress_bar
+from geartrain.api.train.result import format_metrics
+from geartrain.training.trainer import StepCallback
+
+_POLL_SECONDS, _SECONDS_PER_LINE = 0.25, 10.0
+
+_Display = Callable[[int, str, bool], None]
+"""Shows a step and its description. The flag marks evaluations, which stay on the screen."""
+
+
+@contextmanager
+def step_progress(
+    option: ProgressOption, first_step: int, steps: int, notes: Sequence[str]
+) -> Iterator[StepCallback | None]:
+    """Show `notes` and the progress during the block, and yield the `on_step` function for the `Trainer`."""
+    console = Console(stderr=True, highlight=False)
+    if not (option or (option is None and (console.is_terminal or console.is_jupyter))):
+        yield None
+        return
+    for note in () if callable(option) else notes:
+        console.print(f"note: {note}", style="dim", markup=False, soft_wrap=True)
+    with (
+        tempfile.TemporaryDirectory(prefix="geartrain-") as folder,
+        _display(option, console, first_step, steps) as show,
+    ):
+        file, stop = Path(folder, "progress.jsonl"), threading.Event()
+        file.touch()
+        follower = threading.Thread(target=_follow, args=(file, show, stop), name="progress", daemon=True)
+        follower.start()
+        try:
+            yield partial(_append, file)
+        finally:
+            stop.set()
+            follower.join()
+
+
+def _append(file: Path, step: int, loss: float | None, metrics: dict[str, float]) -> None:
+    with suppress(OSError), file.open("a", encoding="utf-8") as stream:  # not worth ending the training for
+        stream.write(json.dumps([step, loss, metrics]) + "\n")
+
+
+def _follow(file: Path, show: _Display, stop: threading.Event) -> None:
+    with file.open(encoding="utf-8") as stream:
+        unfinished, stopped = "", False
+        while not stopped:
+            stopped = stop.wait(_POLL_SECONDS)
+            *lines, unfinished = (unfinished + stream.read()).split("\n")
+            for step, loss, metrics in map(json.loads, lines):
+                text = "" if loss is None else f"loss {loss:.4f}"
+                show(step, f"{text}  evaluation: {format_metrics(metrics)}" if metrics else text, bool(metrics))
+
+
+@contextmanager
+def _display(option: ProgressOption, console: Console, first_step: int, steps: int) -> Iterator[_Display]:
+    next_line = 0.0
+
+    def show_line(step: int, text: str, keep: bool) -> None:
+        nonlocal next_line
+        if keep or step == steps or time.monotonic() >= next_line:
+            console.print(f"step {step}/{steps}  {text}", markup=False, soft_wrap=True)
+            next_line = time.monotonic() + _SECONDS_PER_LINE
+
+    def show_bar(step: int, text: str, keep: bool) -> None:
+        bar.update(task, completed=step, description=None if keep else text)
+        if keep:
+            show_line(step, text, keep)
+
+    if callable(option):
+        yield lambda step, text, _: option(ProgressUpdate(step, steps, text))
+    elif console.is_terminal:
+        with progress_bar(console) as bar:
+            task = bar.add_task("starting workers", total=steps, completed=first_step)
+            yield show_bar
+    else:
+        yield show_line

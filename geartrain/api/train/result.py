@@ -1,0 +1,130 @@
+"""The result of `geartrain.train`."""
+
+from __future__ import annotations
+
+import io
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from geartrain.common.errors import OutputError
+from geartrain.common.units import format_time
+from geartrain.perf.trace.log import RunRecord
+from geartrain.training.checkpoint.files import file_checksum
+from geartrain.training.checkpoint.final_model import MODEL_DIR, build_trained_model, read_final_weights, save_model
+from geartrain.training.task.definition import Task
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class TrainResult:
+    """A trained model and the history of its training. Steps are counted from 1.
+
+    Attributes:
+        task, strategy, engine, workers, batch, steps, seed, out: As given to `train`, with defaults filled in.
+        metrics: The task's metrics for `model`, including the evaluation loss as "loss". Empty without evaluation.
+        losses: Training loss of the global batch, by step. Steps before a change of layout are left out.
+        evaluations: Metrics of the periodic evaluations, by step.
+        step_time: Mean seconds per step, without warm-up, evaluation and checkpoints. None if no step was recorded.
+        resumed_from: The step of the checkpoint that the run resumed from, or None.
+        notes: Warnings, e.g. about a damaged checkpoint that was skipped.
+    """
+
+    task: Task
+    strategy: str
+    engine: str
+    workers: int
+    batch: int
+    steps: int
+    seed: int
+    out: Path | None
+    metrics: dict[str, float]
+    losses: dict[int, float]
+    evaluations: dict[int, dict[str, float]]
+    step_time: float | None
+    resumed_from: int | None
+    notes: tuple[str, ...]
+    _weights: FinalWeights
+
+    @property
+    def final_loss(self) -> float | None:
+        """The training loss of the last step."""
+        return self.losses.get(self.steps)
+
+    @cached_property
+    def model(self) -> nn.Module:
+        """The final model with its original class and parameter names: unsharded, on the CPU and in eval mode."""
+        return build_trained_model(self.task, self.seed, self._weights.load())
+
+    def save_model(self, folder: str | Path) -> Path:
+        """Save `model` in `folder` and return the folder.
+
+        A Hugging Face model is saved with `save_pretrained`. For any other, `model.safetensors` holds its `state_dict`.
+
+        Raises:
+            TaskError, OutputError: If the files cannot be written.
+        """
+        save_model(self.task, self.model, Path(folder))
+        return Path(folder)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the object that `geartrain train --json` prints."""
+        options = ("strategy", "engine", "workers", "batch", "steps", "seed")
+        results = ("metrics", "final_loss", "step_time", "resumed_from", "notes", "evaluations", "losses")
+        return {
+            "task": self.task.name,
+            "model": str(self.out / MODEL_DIR) if self.out else None,
+            **{name: getattr(self, name) for name in options + results},
+        }
+
+    def __repr__(self) -> str:
+        rows = {
+            "model": self.out and self.out / MODEL_DIR,
+            "evaluation": format_metrics(self.metrics),
+            "training loss": self.final_loss is not None and f"{self.final_loss:.4f}",
+            "step time": self.step_time and f"{format_time(self.step_time)} ({self.engine})",
+            "resumed from": self.resumed_from and f"step {self.resumed_from}",
+        }
+        title = f"Trained {self.task.name} for {self.steps} steps with {self.strategy} on {self.workers} worker(s)."
+        lines = [f"  {label:<15}{value}" for label, value in rows.items() if value]
+        return "\n".join([title, *lines, *(f"note: {note}" for note in self.notes)])
+
+
+class FinalWeights:
+    """A picklable handle to a run's final weights, which are read from `folder` on demand unless `in_memory` is set."""
+
+    def __init__(self, folder: Path, *, in_memory: bool) -> None:
+        self._folder, self._checksum = folder.absolute(), file_checksum(folder / ".metadata")
+        self._buffer = io.BytesIO() if in_memory else None
+        if self._buffer is not None:
+            torch.save(read_final_weights(folder), self._buffer)
+
+    def load(self) -> dict[str, Any]:
+        if self._buffer is not None:
+            self._buffer.seek(0)
+            return dict(torch.load(self._buffer, weights_only=True))
+        if file_checksum(self._folder / ".metadata") != self._checksum:  # it holds a unique ID of the save
+            raise OutputError(f"the weights of this run in {str(self._folder)!r} have been deleted or replaced")
+        return read_final_weights(self._folder)
+
+
+def format_metrics(metrics: dict[str, float]) -> str:
+    """Return e.g. "accuracy 0.9700, loss 0.1000"."""
+    return ", ".join(f"{name} {value:.4f}" for name, value in metrics.items())
+
+
+def global_losses(record: RunRecord) -> dict[int, float]:
+    """Return each step's loss: the mean of the workers' losses, weighted by the items or samples that they average."""
+    sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
+    for log in record.logs:
+        # After a restart the log has some steps twice, and the later one counts.
+        for step, values in {mark.step + 1: mark.values for mark in log.steps}.items():
+            if values.get("loss") is not None:
+                weight = values.get("items", values["samples"])
+                sums[step] += values["loss"] * weight
+                weights[step] += weight
+    return {step: sums[step] / weights[step] for step in sorted(sums) if weights[step]}

@@ -1,0 +1,274 @@
+"""Validates the arguments of `geartrain.train`, runs the training and collects its result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+
+from geartrain.analysis.compare.cell import CHECKPOINT_DIR
+from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
+from geartrain.api.progress import ProgressOption
+from geartrain.api.run_config import RunConfig
+from geartrain.api.train.folder import RESULT_FILE, find_resume_point, open_train_folder
+from geartrain.api.train.progress import step_progress
+from geartrain.api.train.result import FinalWeights, TrainResult, global_losses
+from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.flag_names import use_argument_names
+from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.common.write import remove_outputs, write_files_atomically
+from geartrain.engines.base import Engine
+from geartrain.engines.launch.multinode.command import current_coordinator, run_across_launch
+from geartrain.models.tasks.workload_cache import try_task_workload
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.cluster.load import LOCAL
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.files import pretty_json
+from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.means import mean_step
+from geartrain.training.checkpoint.files import CheckpointMetadata, merge_earlier_logs
+from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, export_final_model, staged_folder
+from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.core.strategy import Strategy, check_batch_size
+from geartrain.training.early_stopping import StoppingTargets
+from geartrain.training.task.definition import Task
+from geartrain.training.task.preflight import validate_task
+from geartrain.training.trainer import Trainer, check_finished
+
+DEFAULT_CHECKPOINT_EVERY = 500
+
+DEFAULT_TRAIN_TIMEOUT = "10 min"
+"""PyTorch's default for NCCL. Ranks may wait that long for a download or a slow disk."""
+
+
+@use_argument_names()
+def train(
+    task: TaskLike,
+    *,
+    steps: int,
+    strategy: StrategyLike | None = None,
+    workers: int | None = None,
+    batch: int | None = None,
+    seed: int = 0,
+    evaluate: bool = True,
+    evaluate_every: int = 0,
+    out: str | Path | None = None,
+    checkpoint_every: int | None = None,
+    resume: bool = False,
+    overwrite: bool = False,
+    engine: str = "real",
+    cluster: ClusterLike = LOCAL,
+    timeout: str | None = None,
+    max_restarts: int = 0,
+    progress: ProgressOption = None,
+) -> TrainResult:
+    """Train a task with one strategy and return the trained model.
+
+    Under torchrun, srun or mpirun, call this in every process. They train together, and each receives the result.
+
+    Args:
+        task: A `Task`, the name of a built-in task, or "FILE.py:NAME".
+        steps: Total number of optimizer steps, including those before a resume.
+        strategy: For example "fsdp" or `geartrain.DiLoCo(period=50)`. Default: "ddp", or "single" for one worker.
+        workers: Number of training processes. Default: as many as the launcher started, else one per GPU, else 1.
+        batch: Global batch size. Default: that of the resumed checkpoint, else 32 per worker.
+        seed: Seed for the weights, the data order and dropout.
+        evaluate: Evaluate the final model. Evaluation needs memory for the unsharded model on one device.
+        evaluate_every: Steps between evaluations during training. 0 disables them.
+        out: Folder for the checkpoints, the final model and `result.json`. All machines must be able to access it.
+        checkpoint_every: Steps between checkpoints; one more is saved after the last step. 0 disables them. Default:
+            500 if `out` is given.
+        resume: Continue from the last valid checkpoint in `out`, or start if `out` is still unused.
+        overwrite: Replace an earlier run in `out`.
+        engine, cluster: See `geartrain.Run`. The default is real processes.
+        timeout: Abort if no rank makes progress for this long. Default: "10 min".
+        max_restarts: Number of times to restart from the last checkpoint after a rank fails.
+        progress: True shows the step and worker 0's loss on stderr; by default they are shown in a terminal or
+            notebook. A function is called for each step, from another thread, with `done`, `total` and `text`.
+
+    Raises:
+        ConfigurationError: If an argument is invalid, or if `out` holds a run that would be lost.
+        RunError: If a rank fails or hangs, or if the loss diverges. The checkpoints are kept.
+
+    Example:
+        >>> result = train("digits", workers=2, steps=5, engine="simulated", cluster="ethernet-10g")
+        >>> result.model.head
+        Linear(in_features=64, out_features=10, bias=True)
+    """
+    if not isinstance(out, str | Path | None):
+        raise argument_type_error("out", out, "the path of a folder")
+    if checkpoint_every is None:
+        checkpoint_every = 0 if out is None else DEFAULT_CHECKPOINT_EVERY
+    options = _TrainOptions(
+        steps=require_int("steps", steps),
+        seed=require_int("seed", seed),
+        evaluate=evaluate,
+        evaluate_every=require_int("evaluate_every", evaluate_every),
+        out=None if out is None else Path(out),
+        checkpoint_every=require_int("checkpoint_every", checkpoint_every),
+        resume=resume,
+        overwrite=overwrite,
+        timeout=timeout,
+        max_restarts=require_int("max_restarts", max_restarts),
+        progress=progress,
+    )
+
+    def execute() -> TrainResult:
+        resolved_task = resolve_task(task)
+        options.check(resolved_task, engine)
+        with open_train_folder(options.out, resume=resume, overwrite=overwrite) as folder:
+            start, notes = find_resume_point(folder) if resume else (None, ())
+            run = RunConfig(
+                task=resolved_task,
+                strategy=strategy,
+                workers=_default_workers() if workers is None else workers,
+                batch=start.run.get("batch") if start and batch is None else batch,
+                engine=engine,
+                cluster=cluster,
+            )
+            return _train_in(folder, run, options, start, notes)
+
+    return run_across_launch(execute)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _TrainOptions:
+    """The arguments of `train` that are not part of a `RunConfig`."""
+
+    steps: int
+    seed: int
+    evaluate: bool
+    evaluate_every: int
+    out: Path | None
+    checkpoint_every: int
+    resume: bool
+    overwrite: bool
+    timeout: str | None
+    max_restarts: int
+    progress: ProgressOption
+
+    def check(self, task: Task, engine: str) -> None:
+        check_int_range("--seed", self.seed, minimum=0, maximum=MAX_SEED)
+        check_int_range("--steps", self.steps, minimum=1)
+        check_int_range("--evaluate-every", self.evaluate_every, minimum=0)
+        check_int_range("--checkpoint-every", self.checkpoint_every, minimum=0)
+        for name in ("evaluate", "resume", "overwrite"):
+            if not isinstance(getattr(self, name), bool):
+                raise argument_type_error(name, getattr(self, name), "True or False")
+        if isinstance(task, WorkloadTask):
+            raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
+        if self.out is None and (self.resume or self.overwrite or self.checkpoint_every):
+            raise ConfigurationError("--resume, --overwrite and --checkpoint-every need a folder; give --out")
+        if self.out is None and (leader := current_coordinator()) and leader.topology.num_machines > 1:
+            raise ConfigurationError("training on several machines needs --out, a folder that all of them can access")
+        if self.max_restarts and engine != "real":
+            raise ConfigurationError("--max-restarts applies only to --engine real; leave it out")
+        if self.timeout and engine == "simulated":
+            raise ConfigurationError("--timeout does not apply to --engine simulated; leave it out")
+
+
+def _default_workers() -> int:
+    leader = current_coordinator()
+    return leader.topology.env.size if leader else max(torch.cuda.device_count(), 1)
+
+
+def _train_in(
+    folder: Path, run: RunConfig, options: _TrainOptions, start: CheckpointMetadata | None, notes: tuple[str, ...]
+) -> TrainResult:
+    assert run.task is not None, "train requires a task"
+    with report_user_errors():
+        notes += (*validate_task(run.task, run.batch, options.seed), *run.strategy.task_notes(run.task))
+        trainer = _build_trainer(folder, run, options, start)
+        with step_progress(options.progress, start.step if start else 0, options.steps, notes) as on_step:
+            record = _run_trainer(folder, replace(trainer, on_step=on_step), run, options)
+    record, log_notes = merge_earlier_logs(record, start)
+    notes += (*log_notes, *record.notes, *map(str, record.restarts))
+    notes += tuple(f"worker {rank} was lost: {reason}" for rank, reason in record.lost.items())
+    outcome, mean = next(filter(None, record.results)), mean_step(break_down_run(record))
+    result = TrainResult(
+        task=trainer.task,
+        strategy=str(run.strategy),
+        engine=run.engine,
+        workers=run.workers,
+        batch=run.batch,
+        steps=options.steps,
+        seed=options.seed,
+        out=options.out,
+        metrics=outcome["metric"],
+        losses=global_losses(record),
+        evaluations={step + 1: metrics for step, metrics in outcome["evaluations"]},
+        step_time=mean.step_time if mean else None,
+        resumed_from=start.step if start else None,
+        notes=notes,
+        _weights=FinalWeights(folder / WEIGHTS_DIR, in_memory=options.out is None),
+    )
+    if options.out is not None:
+        export_final_model(trainer.task, options.seed, folder)
+        write_files_atomically({folder / RESULT_FILE: pretty_json(result.as_json())})
+    return result
+
+
+def _build_trainer(folder: Path, run: RunConfig, options: _TrainOptions, start: CheckpointMetadata | None) -> Trainer:
+    """Return the validated program for the ranks."""
+    check_batch_size(run.strategy, run.workers, run.batch)
+    task, strategy = run.task, run.strategy
+    assert task is not None, "train requires a task"
+    if start and start.step > options.steps:
+        raise ConfigurationError(
+            f"--steps {options.steps} is before the last checkpoint, which is of step {start.step}; give the total "
+            "number of steps"
+        )
+    placement = Placement(run.cluster, run.workers, strategy.roles(run.workers).services)
+    if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise skip the slow tracing
+        strategy = strategy.resolve_options(try_task_workload(task), placement, run.batch)
+    checkpoints = CheckpointConfig(
+        folder=folder / CHECKPOINT_DIR,
+        every=options.checkpoint_every,
+        last_step=options.steps,
+        resume=start.path if start else None,
+    )
+    trainer = Trainer(
+        strategy=strategy,
+        task=task,
+        task_label=run.subject,
+        steps=options.steps,
+        batch=run.batch,
+        seed=options.seed,
+        evaluate=options.evaluate,
+        checkpoints=checkpoints if options.out else None,
+        targets=StoppingTargets(evaluate_every=options.evaluate_every) if options.evaluate_every else None,
+        speeds=placement.speeds,
+    )
+    trainer.check(run.workers, options.seed)
+    return trainer
+
+
+def _run_trainer(folder: Path, trainer: Trainer, run: RunConfig, options: _TrainOptions) -> RunRecord:
+    with _open_engine(run, options) as engine, staged_folder(folder / WEIGHTS_DIR) as weights_folder:
+        if options.overwrite:
+            remove_outputs(folder, [CHECKPOINT_DIR])  # the earlier model stays until the new one is complete
+        main = replace(trainer, weights_folder=weights_folder)
+        services = trainer.services(run.workers)
+        record = engine.run(main, run.cluster, workers=run.workers, services=services, seed=options.seed)
+        if record.interrupted:
+            raise KeyboardInterrupt(record.interrupted)
+        check_finished(record)
+    return record
+
+
+@contextmanager
+def _open_engine(run: RunConfig, options: _TrainOptions) -> Iterator[Engine]:
+    timeout = options.timeout or DEFAULT_TRAIN_TIMEOUT
+    if run.engine == "real":
+        yield RealEngineFactory(timeout, options.max_restarts)(run.cluster)
+    elif run.engine == "simulated":
+        yield SimulatedEngineFactory([run], None, resume=False)(run.cluster)
+    else:
+        with closing(EmulatedEngineFactory(run.compute, timeout)) as engine:
+            yield engine

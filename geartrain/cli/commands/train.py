@@ -1,0 +1,89 @@
+"""The `geartrain train` command. PyTorch is imported only when it runs, so that `--help` is fast."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+EPILOG = (
+    "Examples:\n\n"
+    "geartrain train --task digits --ranks 2 --steps 200 --out runs/digits\n\n"
+    "geartrain train --task causal-lm:model=distilbert/distilgpt2,text=book.txt --strategy fsdp --ranks 2 --batch 8 "
+    "--steps 500 --out runs/book\n\n"
+    "To continue an interrupted run, repeat its command with --resume."
+)
+
+
+def _option(metavar: str, text: str) -> Any:
+    return typer.Option(metavar=metavar, help=text)
+
+
+def train(
+    task: Annotated[str, _option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME.")],
+    steps: Annotated[int, _option("N", "Total number of training steps.")],
+    out: Annotated[Path, _option("DIR", "Folder for the checkpoints and the final model.")],
+    strategy: Annotated[str | None, _option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
+    ranks: Annotated[
+        int | None, _option("N", "Number of workers. (default: the launcher's processes, else one per GPU, else 1)")
+    ] = None,
+    batch: Annotated[int | None, _option("N", "Global batch size, over all workers. (default: 32 per worker)")] = None,
+    seed: Annotated[int, _option("N", "Random seed.")] = 0,
+    evaluate: Annotated[bool, typer.Option(help="Evaluate the final model, unsharded on one device.")] = True,
+    evaluate_every: Annotated[int, _option("N", "Also evaluate every N steps; 0: never.")] = 0,
+    checkpoint_every: Annotated[
+        int | None, _option("N", "Save a checkpoint every N steps and at the end; 0: never. (default: 500)")
+    ] = None,
+    resume: Annotated[bool, typer.Option("--resume", help="Continue from the last checkpoint in --out.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an earlier run in --out.")] = False,
+    engine: Annotated[str, _option("NAME", "real, or simulated or emulated with --cluster.")] = "real",
+    cluster: Annotated[str, _option("NAME|FILE", "The cluster to simulate or emulate.")] = "local",
+    timeout: Annotated[
+        str | None, _option("TIME", 'End a run that makes no progress for this long. (default: "10 min")')
+    ] = None,
+    max_restarts: Annotated[int, _option("N", "Restart from the last checkpoint up to N times if a rank fails.")] = 0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")] = False,
+) -> None:
+    """Train a task with one strategy, on this machine or under torchrun or srun, and save the model.
+
+    Exit code 1 if the training failed, 2 if the request is invalid, 130 after Ctrl-C.
+    """
+    from geartrain.cli.startup import load_torch
+
+    load_torch()
+    from geartrain.api.train.run import train as run_training
+    from geartrain.cli.launch import run_on_leader
+    from geartrain.cli.output import print_json, print_notes, stdout_console
+
+    def command() -> int:
+        try:
+            result = run_training(
+                task,
+                steps=steps,
+                strategy=strategy,
+                workers=ranks,
+                batch=batch,
+                seed=seed,
+                evaluate=evaluate,
+                evaluate_every=evaluate_every,
+                out=out,
+                checkpoint_every=checkpoint_every,
+                resume=resume,
+                overwrite=overwrite,
+                engine=engine,
+                cluster=cluster,
+                timeout=timeout,
+                max_restarts=max_restarts,
+                progress=True,
+            )
+        except KeyboardInterrupt:
+            print_notes("Interrupted. Add --resume to continue from the last checkpoint.")
+            return 130
+        if as_json:
+            print_json(result.as_json())
+        else:
+            stdout_console().print(str(result), markup=False, soft_wrap=True)
+        return 0
+
+    raise typer.Exit(run_on_leader(command))

@@ -1,0 +1,112 @@
+"""Collects the trained model from the workers, and saves it as safetensors."""
+
+from __future__ import annotations
+
+import shutil
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from geartrain.common.errors import OutputError, RunError
+from geartrain.common.write import check_no_symlinks, make_folder, report_write_errors
+from geartrain.perf.capture.accounting import uncharged
+from geartrain.training.checkpoint.barrier import SaveBarrier
+from geartrain.training.checkpoint.serialization import report_invalid_state
+from geartrain.training.core.context import Context
+from geartrain.training.core.worker import Worker
+from geartrain.training.task.definition import Task
+
+MODEL_DIR, WEIGHTS_DIR = "model", "final-weights"
+"""Subfolders of a run with its final model as safetensors, and as the distributed checkpoint that the workers wrote."""
+
+
+def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
+    """Write the workers' shards of the model to `folder` as a distributed checkpoint. Call on all workers."""
+    from geartrain.training.checkpoint.shared_state import SharedStateWriter  # slow to import
+
+    with uncharged():
+        barrier = SaveBarrier(ctx)
+        writer = SharedStateWriter(folder, ctx.rank, {"model": worker.model_state_dict()})
+        writer.announce()
+        workers = list(barrier.arrive("model announced", 0))
+        writer.write(workers)
+        if list(barrier.arrive("model saved", 0)) != workers:
+            raise RunError("a worker was lost while the final model was saved; resume the run", rank=ctx.rank)
+        if ctx.rank == workers[0]:
+            writer.merge(workers)
+
+
+def read_final_weights(folder: Path) -> dict[str, Any]:
+    """Return the unsharded `state_dict` that `write_final_weights` wrote to `folder`."""
+    from geartrain.training.checkpoint.shared_state import read_model_state  # slow to import
+
+    return read_model_state(folder)
+
+
+def build_trained_model(task: Task, seed: int, weights: Mapping[str, Any]) -> nn.Module:
+    """Return the task's model with the given weights, in eval mode."""
+    model = task.build_model(seed)
+    model.load_state_dict(weights)
+    return model.eval()
+
+
+def save_model(task: Task, model: nn.Module, folder: Path) -> None:
+    """Save `model` with its `save_pretrained` method if it has one, and otherwise as `model.safetensors`."""
+    make_folder(folder)
+    with report_write_errors(folder):
+        try:
+            if callable(save_pretrained := getattr(model, "save_pretrained", None)):
+                save_pretrained(str(folder))
+            else:
+                save_file(_independent_tensors(model), folder / "model.safetensors", metadata={"format": "pt"})
+        except SafetensorError as error:
+            raise OSError(str(error)) from error
+        task.save_assets(folder)
+
+
+def _independent_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the `state_dict` with a copy of tied weights under each name, so that it loads with `strict=True`."""
+    tensors, storages = {}, set()
+    for name, value in model.state_dict().items():
+        if not isinstance(value, Tensor) or value.is_sparse:
+            raise OutputError(
+                f"safetensors cannot store the model's entry {name!r}, which is not a dense tensor\n"
+                f"  use torch.save on the model, or PyTorch's dcp_to_torch_save on the run's folder {WEIGHTS_DIR!r}"
+            )
+        storage = value.untyped_storage().data_ptr()
+        tensors[name] = (value.clone() if storage in storages else value).contiguous()
+        storages.add(storage)
+    return tensors
+
+
+def export_final_model(task: Task, seed: int, run_folder: Path) -> None:
+    """Convert the final weights in `run_folder` to a model folder next to them."""
+    with report_invalid_state(run_folder / WEIGHTS_DIR):
+        model = build_trained_model(task, seed, read_final_weights(run_folder / WEIGHTS_DIR))
+    with staged_folder(run_folder / MODEL_DIR) as folder:
+        save_model(task, model, folder)
+
+
+@contextmanager
+def staged_folder(target: Path) -> Iterator[Path]:
+    """Yield a new, uniquely named folder, which replaces `target` if the block succeeds."""
+    check_no_symlinks(target)
+    for leftover in target.parent.glob(f".{target.name}-*"):  # of a killed run
+        shutil.rmtree(leftover, ignore_errors=True)
+    folder = target.absolute().with_name(f".{target.name}-{uuid.uuid4().hex[:12]}")
+    make_folder(folder)
+    try:
+        yield folder
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    with report_write_errors(target):
+        if target.exists():
+            shutil.rmtree(target)
+        folder.rename(target)

@@ -1,0 +1,156 @@
+"""Tests of `geartrain.train` and `geartrain train` against a plain PyTorch loop."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import torch.nn.functional as F
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, OutputError, RunError
+from geartrain.strategies import STRATEGY_REGISTRY
+from geartrain.training.task.evaluation import evaluate_metrics
+
+INPUTS = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))
+TARGETS = INPUTS.sin()
+
+
+def make_model():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
+    model[2].weight = model[0].weight
+    return model
+
+
+def make_task(**parts):
+    defaults = {
+        "model": make_model,
+        "loss": lambda model, batch: F.mse_loss(model(batch[0]), batch[1]),
+        "optimizer": lambda model: torch.optim.Adam(model.parameters(), lr=0.05),
+    }
+    data = TensorDataset(INPUTS, TARGETS)
+    return gt.Task(train_data=data, eval_data=data, shuffle=False, **defaults | parts)
+
+
+def train(task=None, **options):
+    defaults = {"steps": 4, "workers": 2, "batch": 8, "engine": "simulated", "cluster": "ethernet-10g"}
+    return gt.train(task or make_task(), **defaults | options)
+
+
+def train_plain(steps):
+    torch.manual_seed(0)
+    model, losses = make_model(), {}
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
+    for step in range(steps):
+        loss = F.mse_loss(model(INPUTS.split(8)[step]), TARGETS.split(8)[step])
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        losses[step + 1] = loss.item()
+    return model, losses
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp", "parameter_server"])
+def test_result_matches_plain_loop(strategy, tmp_path):
+    updates = []
+    result = train(strategy=strategy, workers=3, evaluate_every=2, progress=updates.append)
+    model, losses = train_plain(4)
+    torch.testing.assert_close(result.model.state_dict(), model.state_dict())
+    torch.testing.assert_close(load_file(result.save_model(tmp_path) / "model.safetensors"), model.state_dict())
+    assert result.losses == pytest.approx(losses, rel=1e-5)
+    assert result.metrics["loss"] == pytest.approx(F.mse_loss(model(INPUTS), TARGETS).item(), rel=1e-5)
+    assert list(result.evaluations) == [2, 4]
+    assert [(update.done, "evaluation" in update.text) for update in updates] == [(n, n % 2 == 0) for n in losses]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("name", [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.is_runnable])
+def test_returned_model_is_the_evaluated_one(name, tmp_path):
+    """The second call resumes after the last step, as after a crash during the final evaluation."""
+    options = {"strategy": name, "workers": 1 if name == "single" else 2, "batch": 32, "steps": 3, "out": tmp_path}
+    task = make_task(
+        model=lambda: nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4)), split_points=["0", "1", "2"]
+    )
+    result = train(task, **options)
+    assert evaluate_metrics(task, result.model) == pytest.approx(result.metrics)
+    assert train(task, **options, resume=True).metrics == pytest.approx(result.metrics)
+
+
+def test_resume_with_more_steps_and_another_layout(tmp_path):
+    first = train(strategy="fsdp", steps=3, out=tmp_path, resume=True)
+    result = train(strategy="ddp", workers=3, batch=None, steps=5, out=tmp_path, resume=True)
+    assert (result.resumed_from, result.batch) == (3, 8)
+    torch.testing.assert_close(load_file(tmp_path / "model" / "model.safetensors"), train_plain(5)[0].state_dict())
+    with pytest.raises(OutputError, match="deleted or replaced"):
+        first.save_model(tmp_path / "first")
+
+
+def test_earlier_run_is_only_replaced_on_request(tmp_path):
+    train("digits", out=tmp_path)
+    before = sorted(tmp_path.rglob("*"))
+    rejected = {
+        "already contains results": {},
+        "before the last checkpoint": {"resume": True, "steps": 2},
+        "here 'digits:hidden_size=8'": {"resume": True, "task": "digits:hidden_size=8"},
+        "here 'diloco'": {"resume": True, "strategy": "diloco"},
+        "cannot be split": {"overwrite": True, "batch": 1},
+    }
+    for message, options in rejected.items():
+        with pytest.raises(ConfigurationError, match=message):
+            train(**{"task": "digits", "out": tmp_path, **options})
+    assert sorted(tmp_path.rglob("*")) == before
+    shutil.rmtree(tmp_path / "checkpoints")
+    with pytest.raises(ConfigurationError, match="has results, but no checkpoint"):
+        train(out=tmp_path, resume=True)
+    assert train(out=tmp_path, overwrite=True).resumed_from is None
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"steps": 0}, "steps"),
+        ({"steps": 2.5}, "an integer"),
+        ({"checkpoint_every": 2}, "need a folder"),
+        ({"resume": "runs/a"}, "True or False"),
+        ({"task": "alexnet"}, "workload"),
+        ({"max_restarts": 1}, "only to engine real"),
+    ],
+)
+def test_invalid_arguments_raise(options, message):
+    with pytest.raises(ConfigurationError, match=message):
+        train(**options)
+
+
+def test_diverged_run_raises_and_saves_no_model(tmp_path):
+    with pytest.raises(RunError, match="lower the learning rate"):
+        train(make_task(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=1e30)), out=tmp_path)
+    assert not list(tmp_path.glob("*model*")) + list(tmp_path.glob("*weights*"))
+
+
+def test_compare_keeps_models(tmp_path):
+    options = {"workers": 2, "batch": 8, "steps": 4, "cluster": "ethernet-10g", "jobs": 1}
+    comparison = gt.compare(task=make_task(), strategies=["ddp", "fsdp"], out=tmp_path, keep_models=True, **options)
+    for result in comparison.results:
+        torch.testing.assert_close(
+            load_file(Path(result.out, "model/model.safetensors")), train_plain(4)[0].state_dict()
+        )
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_every_process_under_torchrun_receives_the_model():
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", __file__]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=580)
+    assert done.returncode == 0 and done.stdout.count("on 2 worker(s)") == 2, done.stdout + done.stderr
+
+
+if __name__ == "__main__":
+    launched = gt.train(make_task(), strategy="fsdp", batch=8, steps=4)
+    torch.testing.assert_close(launched.model.state_dict(), train_plain(4)[0].state_dict())
+    print(launched)
