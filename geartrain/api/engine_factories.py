@@ -112,7 +112,7 @@ class SimulatedEngineFactory:
 def _load_saved_timings(path: Path) -> TimingTable:
     """Load the op timings used by the earlier runs of a resumed comparison."""
     try:
-        return TimingTable.from_dict(read_checksummed_json(path, "table of measured times"))
+        return TimingTable.from_dict(read_checksummed_json(path, "table of measured times"), repr(str(path)))
     except ConfigurationError as error:
         raise ConfigurationError(
             f"{error}\n  start a new comparison in another folder: new timings would not be comparable"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import reprlib
 import stat
 import tomllib
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
+from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
 
@@ -147,27 +149,72 @@ def _parse_bounded_int(text: str) -> int:
 # --- validation ---
 
 
-def validate_dataclass(cls: type[_T], data: Any, source: str, description: str, error: type[ConfigurationError]) -> _T:
-    """Convert parsed data to the dataclass `cls`, raising `error` for the first invalid field.
+_EXPECTED_BY_ERROR_TYPE = {
+    "dataclass_type": "an object",
+    "dict_type": "an object",
+    "float_type": "a number",
+    "int_type": "an integer",
+    "bool_type": "true or false",
+    "string_type": "a string",
+    "list_type": "a list",
+    "tuple_type": "a list",
+}
+
+
+def validate_dataclass(
+    schema: type[_T], data: Any, source: str, description: str, error: type[ConfigurationError], *, key: str = ""
+) -> _T:
+    """Convert parsed JSON or TOML data to `schema`. See `validate_json` for arguments and errors."""
+    # Pydantic's strict mode builds tuples and dataclasses only from JSON text.
+    try:
+        text = json.dumps(data, ensure_ascii=False, default=str).encode(errors="replace")
+    except RecursionError:
+        raise error(f"{source} is not a valid {description}: it is nested too deeply") from None
+    return validate_json(schema, text, source, description, error, key=key)
+
+
+def validate_json(
+    schema: type[_T],
+    text: str | bytes,
+    source: str,
+    description: str,
+    error: type[ConfigurationError],
+    *,
+    key: str = "",
+) -> _T:
+    """Parse JSON text as `schema`. Types are strict: neither "64" nor `true` is a number.
 
     Args:
-        source: The origin of the data, for error messages.
-        description: The kind of data expected, e.g. "table of times".
+        schema: A dataclass, a `TypedDict` or any other type that pydantic supports.
+        source: The quoted file name, for error messages.
+        description: The kind of data expected, e.g. "timing table".
+        error: Exception class to raise. The message names the first invalid key and what was expected.
+        key: Where the data is in the file, if it is not the whole file.
     """
     try:
-        instance: _T = _type_adapter(cls).validate_python(data)  # type: ignore[arg-type]  # a class can be hashed
+        value: _T = _type_adapter(schema).validate_json(text, strict=True)  # type: ignore[arg-type]  # types are hashable
     except ValidationError as problem:
         first = problem.errors()[0]
-        field_path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"]).lstrip(".")
-        message = first["msg"][:1].lower() + first["msg"][1:]
-        if first["type"] == "dataclass_type":
-            message = "expected an object with named values"
-        raise error(
-            f"{source} is not a valid {description}: {f'{field_path}: ' if field_path else ''}{message}"
-        ) from problem
+        key += "".join(f"[{part}]" if isinstance(part, int) else f".{part[:80]}" for part in first["loc"])
+        location = f"{key.lstrip('.').removesuffix('.[key]')}: " if key else ""
+        raise error(f"{source} is not a valid {description}: {location}{_describe_error(first)}") from problem
     except GeartrainError as problem:  # raised by the class's own validation
         raise error(f"{source} is not a valid {description}: {problem}") from problem
-    return instance
+    return value
+
+
+def _describe_error(details: ErrorDetails) -> str:
+    kind, message = details["type"], details["msg"].removeprefix("Value error, ")
+    if kind == "json_invalid":
+        return message.replace("Invalid JSON", "it is not JSON")
+    if kind == "missing":
+        return "required, but missing"
+    if kind in ("extra_forbidden", "unexpected_keyword_argument"):
+        return "unknown key"
+    if kind in _EXPECTED_BY_ERROR_TYPE:
+        message = f"expected {_EXPECTED_BY_ERROR_TYPE[kind]}"
+    message = message.replace("Input should be", "expected a number" if "_than" in kind else "expected")
+    return f"{message[:1].lower()}{message[1:]}, got {reprlib.repr(details['input'])}"
 
 
 @cache

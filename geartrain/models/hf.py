@@ -16,9 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.read import read_json
-from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.models.hf_auto import auto_workload
+from geartrain.models.hf_config_file import check_family_config, read_config
 from geartrain.models.hf_configs import known_config
 from geartrain.models.options import WorkloadOptions
 from geartrain.models.tracing.preset import ModelPreset
@@ -32,15 +31,6 @@ MAX_DEFAULT_SEQ_LEN = 4096
 """Cap on the default sequence length, since models are rarely trained at their full context length."""
 
 Config = Mapping[str, Any]
-
-_LAYER_COUNT_KEYS = ("n_layer", "num_decoder_layers", "num_hidden_layers", "num_layers")
-_SIZE_KEYS = (
-    *("d_ff", "d_kv", "d_model", "hidden_size", "intermediate_size", "max_position_embeddings", "n_embd", "n_head"),
-    *("n_inner", "n_positions", "num_attention_heads", "num_heads", "num_key_value_heads"),
-    *("relative_attention_num_buckets", "vocab_size"),
-)
-_MAY_BE_NULL = ("n_inner", "num_key_value_heads")
-_MAX_LAYERS = 1000  # arbitrary limit, several times the deepest models; every layer is traced
 
 
 def hf_workload(hub_name: str, options: WorkloadOptions | None = None, *, name: str = "") -> Workload:
@@ -61,40 +51,20 @@ def hf_workload(hub_name: str, options: WorkloadOptions | None = None, *, name: 
     if known is not None:
         return _preset(known.config, f"config.json of {hub_name}", known.num_parameters).workload(name, options)
     if hub_name.endswith(".json"):
-        config = _read_config(Path(hub_name))
+        config = read_config(Path(hub_name))
         if config["model_type"] in FAMILIES:
             return _preset(config, hub_name).workload(name, options)
     return auto_workload(hub_name, options, name=name)
 
 
-def _read_config(path: Path) -> Config:
-    config = read_json(path, "configuration", TaskError)
-    if not isinstance(config, dict) or not isinstance(config.get("model_type"), str):
-        raise TaskError(f"{str(path)!r} is not a Hugging Face configuration: it has no model_type")
-    return config
-
-
 def _preset(config: Config, source: str, num_parameters: int | None = None) -> ModelPreset:
     kind = config["model_type"]
-    _check_sizes(config, source)
+    check_family_config(config, source)
     try:
         preset = FAMILIES[kind](config, f"{source} ({kind})")
         return replace(preset, num_parameters=num_parameters)
     except KeyError as error:
         raise TaskError(f"{source}: a {kind} configuration gives {error.args[0]}, and this one does not") from None
-
-
-def _check_sizes(config: Config, source: str) -> None:
-    """Raise `TaskError` if a size is not a positive integer or the model has too many layers."""
-    for key in (*_LAYER_COUNT_KEYS, *_SIZE_KEYS):
-        if key not in config or (config[key] is None and key in _MAY_BE_NULL):
-            continue
-        value, maximum = config[key], _MAX_LAYERS if key in _LAYER_COUNT_KEYS else MAX_INT_OPTION
-        if type(value) is not int or not 1 <= value <= maximum:
-            raise TaskError(f"{source}: {key} = {str(value)[:40]!r}; give an integer, 1 to {maximum:,}")
-    dropout = config.get("attn_pdrop", 0.0)
-    if not isinstance(dropout, int | float) or not 0 <= dropout <= 1:
-        raise TaskError(f"{source}: attn_pdrop = {str(dropout)[:40]!r}; give a share, 0 to 1")
 
 
 def _check_supported(source: str, config: Config, expected: Mapping[str, Any]) -> None:
@@ -144,7 +114,7 @@ def _llama(config: Config, source: str) -> ModelPreset:
         intermediate_size=config["intermediate_size"],
         vocab_size=config["vocab_size"],
         seq_len=min(config["max_position_embeddings"], MAX_DEFAULT_SEQ_LEN),
-        num_kv_heads=config.get("num_key_value_heads", heads),
+        num_kv_heads=config.get("num_key_value_heads") or heads,
         tie_embeddings=config.get("tie_word_embeddings", False),
     )
     return llama_preset(size, None, source)

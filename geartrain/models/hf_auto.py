@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import importlib
+import os
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
+from geartrain.models.hf_config_file import hub_offline, load_transformers_config
 from geartrain.models.hf_configs import KNOWN_CONFIGS
 from geartrain.models.options import WorkloadOptions, resolve_model_options
 from geartrain.models.tracing.model import Model, adamw, trace_model
@@ -36,27 +40,28 @@ def auto_workload(hub_name: str, options: WorkloadOptions, *, name: str) -> Work
         TaskError: If the model cannot be built.
     """
     transformers = _import_transformers(hub_name)
-    try:
-        config = transformers.AutoConfig.from_pretrained(hub_name, local_files_only=True, trust_remote_code=False)
-    except (OSError, ValueError) as error:
-        if "trust_remote_code" in str(error):
-            raise TaskError(
-                f"the configuration of {hub_name} names Python code of its own, which is not run.\n"
-                "  write a function that makes the model, and give path/file.py:function"
-            ) from error
-        raise UnknownNameError("cached configuration of transformers", hub_name, KNOWN_CONFIGS) from error
-    with explain_trace_errors(name), torch.device("meta"):
-        module = _auto_model_class(transformers, config).from_config(config, trust_remote_code=False)
+    config = load_transformers_config(_find_config_file(hub_name))
     seq_len = resolve_model_options(name, options.model_options, {"seq_len": DEFAULT_SEQ_LEN})["seq_len"]
-    model = Model(
-        module=_TensorOutputWrapper(module),
-        inputs=[_example_input(module, config, seq_len)],
-        loss=classification_loss,
-        optimizer=adamw,
-    )
-    return trace_model(
-        model, options, name=name, source=f"config.json of {hub_name}, transformers {transformers.__version__}"
-    )
+    with hub_offline():
+        with explain_trace_errors(name):
+            with torch.device("meta"):
+                module = _auto_model_class(transformers, config).from_config(config, trust_remote_code=False)
+            inputs = [_example_input(module, config, seq_len)]
+        model = Model(module=_TensorOutputWrapper(module), inputs=inputs, loss=classification_loss, optimizer=adamw)
+        source = f"config.json of {hub_name}, transformers {transformers.__version__}"
+        return trace_model(model, options, name=name, source=source)
+
+
+def _find_config_file(hub_name: str) -> Path:
+    """Return the configuration file for a path, a model folder or the name of a cached model."""
+    from huggingface_hub import try_to_load_from_cache
+
+    if os.path.exists(hub_name):
+        return Path(hub_name, "config.json") if os.path.isdir(hub_name) else Path(hub_name)
+    with suppress(OSError, ValueError):
+        if isinstance(cached := try_to_load_from_cache(hub_name, "config.json"), str):
+            return Path(cached)
+    raise UnknownNameError("cached configuration of transformers", hub_name, KNOWN_CONFIGS)
 
 
 def _import_transformers(hub_name: str) -> Any:

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
 from geartrain.perf.workload.transforms import CHECKPOINTING_MODES, DTYPES, is_checkpointing_mode
+from geartrain.training.core.options import OptionType, Range
 
 OPTIMIZERS = ("sgd", "momentum", "adamw")
 
@@ -27,6 +27,8 @@ COMMON_OPTIONS: Mapping[str, tuple[str, ...]] = {
 """The options that every workload accepts, with their allowed values."""
 
 OptionValue = int | float | str | bool
+
+_FLOAT_OPTION, _INT_OPTION = OptionType(float), OptionType(int, range=Range(1))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,11 +88,8 @@ def resolve_model_options(
         if isinstance(default, tuple):
             if value not in default:
                 raise UnknownNameError(f"{key} of workload {name!r}", str(value), default)
-        elif isinstance(default, float):
-            if not isinstance(value, int | float) or isinstance(value, bool) or value < 0:
-                raise ConfigurationError(f"{name}: {key}={value!r} does not fit; give a number, zero or more")
-        elif not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= MAX_INT_OPTION:
-            raise ConfigurationError(f"{name}: {key}={value!r} does not fit; give an integer, 1 to {MAX_INT_OPTION:,}")
+        elif problem := (_FLOAT_OPTION if isinstance(default, float) else _INT_OPTION).problem(value):
+            raise ConfigurationError(f"{name}: {key}={value!r} {problem}")
         values[key] = value
     return values
 

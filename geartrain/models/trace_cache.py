@@ -2,14 +2,13 @@
 
 Entries are stored in geartrain/traces under $XDG_CACHE_HOME or ~/.cache. They are keyed by the workload name, the
 relevant sources of this package, and the PyTorch and Python versions. Read and write errors act as cache misses. The
-folder may be deleted at any time.
+folder may be deleted at any time. An entry is a line with a checksum, followed by the workload as JSON.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import os
 import sys
 import time
@@ -19,10 +18,11 @@ from importlib import resources
 from pathlib import Path
 
 import torch
+from pydantic import TypeAdapter
 
-from geartrain.common.errors import OutputError
+from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.read import read_text
 from geartrain.common.write import write_files_atomically
-from geartrain.perf.workload.serialization import as_plain, from_plain
 from geartrain.perf.workload.spec import Workload
 
 MIN_TRACE_SECONDS = 0.5
@@ -37,7 +37,7 @@ _HASHED_SUBPACKAGES = ("common", "perf", "training", "models")
 
 def cached_workload(text: str, trace: Callable[[], Workload], min_seconds: float | None = None) -> Workload:
     """Return the workload cached under `text`, or trace it and cache it if that takes `min_seconds`."""
-    path = _cache_dir() / f"{_digest(text, _source_digest())}.json"
+    path = _cache_dir() / f"{_digest(text, _source_digest())}.trace"
     workload = _read(path)
     if workload is not None:
         return workload
@@ -68,19 +68,26 @@ def _source_digest() -> str:
     return _digest(content.hexdigest(), torch.__version__, sys.version)
 
 
+@cache
+def _schema() -> TypeAdapter[Workload]:
+    return TypeAdapter(Workload)
+
+
 def _read(path: Path) -> Workload | None:
     try:
-        workload = from_plain(Workload, json.loads(path.read_text(encoding="utf-8")))
+        checksum, _, text = read_text(path, "cached trace", ConfigurationError, max_bytes=2**30).partition("\n")
+        workload = _schema().validate_json(text) if checksum == _digest(text) else None
         path.touch()
-    except (OSError, ValueError, TypeError):
+    except (OSError, ValueError, ConfigurationError):
         return None
     return workload
 
 
 def _write(path: Path, workload: Workload) -> None:
-    with contextlib.suppress(OSError, OutputError):
+    with contextlib.suppress(OSError, ValueError, OutputError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_files_atomically({path: json.dumps(as_plain(workload), separators=(",", ":")).encode()})
-        for old in path.parent.glob("*.json"):
+        text = _schema().dump_json(workload, exclude_defaults=True, warnings=False).decode()
+        write_files_atomically({path: f"{_digest(text)}\n{text}".encode()})
+        for old in path.parent.glob("*.trace"):
             if time.time() - old.stat().st_mtime > _MAX_AGE_SECONDS:
                 old.unlink(missing_ok=True)

@@ -15,9 +15,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from pydantic import PositiveInt
+from typing_extensions import TypedDict
+
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.common.plugins import PluginRegistry
-from geartrain.common.read import read_toml, record_input_file
+from geartrain.common.read import read_toml, record_input_file, validate_dataclass
 from geartrain.common.usercode.loader import load_user_class
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
@@ -139,8 +142,15 @@ def __getattr__(name: str) -> Any:
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-_PLAN_FILE_KEYS = ("batch", "cluster", "ranks", "task", "workload")
-"""Top-level keys that a plan file may have in addition to `[strategy]`."""
+class _PlanFile(TypedDict, total=False):
+    """The schema of plan.toml. The strategy checks its own options."""
+
+    strategy: dict[str, Any]
+    task: str
+    workload: str
+    cluster: str
+    ranks: PositiveInt
+    batch: PositiveInt
 
 
 def parse(text: str) -> Strategy:
@@ -191,10 +201,14 @@ def from_table(table: Mapping[str, Any]) -> Strategy:
 def _from_file(path: Path, options: Mapping[str, str]) -> Strategy:
     table = read_toml(path, "strategy file", StrategyError)
     record_input_file(path)
+    if "strategy" in table:
+        validate_dataclass(_PlanFile, table, repr(str(path)), "plan", StrategyError)
     try:
-        if isinstance(table.get("strategy"), dict):
-            for key in sorted(table.keys() - {"strategy", *_PLAN_FILE_KEYS}):
-                raise UnknownNameError("key beside a plan's [strategy]", key, _PLAN_FILE_KEYS)
+        if "strategy" in table:
+            for key in sorted(table.keys() - _PlanFile.__optional_keys__):
+                raise UnknownNameError(
+                    "key beside a plan's [strategy]", key, _PlanFile.__optional_keys__ - {"strategy"}
+                )
             table = table["strategy"]
         return from_table({**table, **options})
     except (StrategyError, UnknownNameError) as error:

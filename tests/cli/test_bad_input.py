@@ -42,7 +42,7 @@ def run_cli(capsys, *args):
             ["compare", "--task", "digits:hidden_size=1000000000"],
             "models of task 'digits' with gradients need at least",
         ),
-        (["predict", "--workload", "gpt2:seq_len=99999999999"], "give an integer, 1 to 2,147,483,647"),
+        (["predict", "--workload", "gpt2:seq_len=99999999999"], "is too large"),
         (["predict", "--workload", "gpt2:seq_len=999999999"], "would be larger than any memory"),
         (
             ["sweep", "--workload", "alexnet", "--vary", "ranks=1..100000000"],
@@ -178,12 +178,12 @@ def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
     steps = next(workdir.glob("runs/sync*/steps.jsonl"))
     steps.write_text(steps.read_text()[:-20])
     code, out, err = run_cli(capsys, "report", "runs")
-    assert code == 1 and out == "runs/report.html\n"
+    assert code == 2 and out == "runs/report.html\n"
     assert "run.json' is damaged" in err and "steps.jsonl' is damaged, cut off or gone" in err
     path.unlink()
     steps.with_name("run.json").write_text("{")
     code, out, err = run_cli(capsys, "report", "runs", "--out", "other.html")
-    assert code == 2 and "run.json' is not a valid file of a run" in err and not (workdir / "other.html").exists()
+    assert code == 2 and "run.json' is not a valid record of a run" in err and not (workdir / "other.html").exists()
 
 
 @pytest.mark.matrix

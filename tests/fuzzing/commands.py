@@ -5,10 +5,14 @@ exception, an exit code not in docs/cli.md, or more than `CPU_TIME_LIMIT` second
 """
 
 import contextlib
+import gzip
+import hashlib
 import io
 import json
 import re
+import shutil
 import signal
+import tempfile
 import time
 from functools import cache
 from pathlib import Path
@@ -16,7 +20,8 @@ from pathlib import Path
 from geartrain.cli import main
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR
-from tests.analysis.report.run_folders import make_record, write_run
+from geartrain.perf.trace.files import checksummed_json
+from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]
@@ -43,6 +48,20 @@ STRATEGIES = (
     "switchml:payload=256,slots=64,packet_loss=0.01,async_sgd:grads_per_update=2,max_staleness=4,"
     "mg_wfbp,gtop_k:density=0.001",
 )
+QWEN2 = {
+    "model_type": "qwen2",
+    "architectures": ["Qwen2ForCausalLM"],
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "vocab_size": 64,
+    "hidden_act": "silu",
+    "dtype": "float32",
+    "attn_implementation": "sdpa",
+    "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0},
+}
 COMPUTE = ("roofline:efficiency=0.5", "constant:10 us", "profile:v100", "table:times.json", "profile:device.json")
 VARIED = (
     "links.bandwidth=1Gbit/s..100Gbit/s:5",
@@ -205,33 +224,87 @@ def grids(random, folder):
     return ["validate", "--only", "no-such-paper,emulated", "--files", str(where), "--quick"]
 
 
-@cache
-def _run_files():
-    """The files of a run folder, by name."""
-    import tempfile
+RUN = "synchronous--local--2"
+_RUN_FILES = (f"{RUN}/run.json", f"{RUN}/run.json", f"{RUN}/steps.jsonl", f"{RUN}/trace.json.gz", "compare.json")
 
+
+@cache
+def _comparison_files():
+    """Return the files of a finished comparison by name, with a fault and a restart added to its run."""
+    command = "compare --task digits --strategies synchronous --ranks 2 --steps 11 --target-loss 9 --jobs 1 --out"
     with tempfile.TemporaryDirectory() as folder:
-        write_run(Path(folder), make_record(3, server=True, lanes=True))
-        return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
+        code, output = call([*command.split(), folder])
+        assert code == 0, output
+        fault = {"begin": 0.001, "end": None, "what": "dies", "where": "node-1", "ranks": [1]}
+        restart = {"time": 0.002, "resumed": 0.003, "step": 1, "lost_work": 0.001, "workers": 2, "why": "node-1 died"}
+        edit_file(Path(folder, RUN, "run.json"), lambda run: {**run, "events": [fault], "restarts": [restart]})
+        return {path.relative_to(folder): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def write_comparison(folder):
+    shutil.rmtree(folder, ignore_errors=True)
+    (folder / RUN).mkdir(parents=True)
+    for name, content in _comparison_files().items():
+        (folder / name).write_bytes(content)
+    return folder
+
+
+def edit_file(path, edit):
+    """Replace a file's data with `edit(data)`, and update the checksums so that only a schema can reject it."""
+    if path.suffix == ".json":
+        data = json.loads(path.read_bytes())
+        has_checksum = isinstance(data, dict) and data.pop("checksum", None)
+        path.write_bytes(checksummed_json(edit(data)) if has_checksum else json.dumps(edit(data)).encode())
+        return
+    if path.suffix == ".gz":
+        content = gzip.compress(json.dumps(edit(json.loads(gzip.decompress(path.read_bytes())))).encode())
+    else:
+        content = "\n".join(
+            map(json.dumps, edit([json.loads(line) for line in path.read_bytes().splitlines()]))
+        ).encode()
+    path.write_bytes(content)
+    checksum = {path.name: hashlib.sha256(content).hexdigest()}
+    edit_file(path.with_name("run.json"), lambda run: {**run, "files": run["files"] | checksum})
+
+
+def _damage_one(random, folder, names):
+    """Damage the bytes of one of the named files, or give it wrong values and types. Return the folder's name."""
+    path = folder / random.choice(names)
+    if random.random() < 0.2:
+        path.write_bytes(mutations.corrupt_bytes(random, path.read_bytes()))
+    else:
+        edit_file(path, lambda data: mutations.values(random, data))
+    return str(folder)
 
 
 def report(random, folder):
-    """A run folder of which one file is changed as data or damaged as bytes."""
-    where = folder / "runs" / "one"
-    where.mkdir(parents=True, exist_ok=True)
-    for name, content in _run_files().items():
-        (where / name).write_bytes(content)
-    name = random.choice(("run.json", "run.json", "steps.jsonl", "trace.json.gz", "compare.json"))
-    summary = json.loads(_run_files()["run.json"])["summary"]
-    if name == "run.json" and random.random() < 0.7:
-        run = json.loads(_run_files()[name])
-        run.pop("checksum", None)
-        (where / name).write_text(mutations.data(random, run), encoding="utf-8")
-    elif name == "compare.json":
-        (where.parent / name).write_text(mutations.data(random, [summary, summary]), encoding="utf-8")
-    else:
-        (where / name).write_bytes(mutations.corrupt_bytes(random, _run_files()[name]))
-    return ["report", str(where.parent)]
+    return ["report", _damage_one(random, write_comparison(folder / "runs"), _RUN_FILES)]
+
+
+def export(random, folder):
+    return ["export", report(random, folder)[1], "--to", f"csv:{folder / 'tables'}"]
+
+
+def resume(random, folder):
+    names = ("grid.json", "grid.json", "baselines.json", "compute.json", f"{RUN}/run.json")
+    return ["compare", "--jobs", "1", "--resume", _damage_one(random, write_comparison(folder / "runs"), names)]
+
+
+def statistics(random, folder):
+    runs = _damage_one(random, write_comparison(folder / "runs"), ("grid.json", "compare.json"))
+    return ["plan", "--workload", _model(folder), "--cluster", "ethernet-1g", "--ranks", "2", "--statistics", runs]
+
+
+def validation(random, folder):
+    return ["report", _damage_one(random, write_validation(folder / "validation"), ("validation.json",))]
+
+
+def transformers_config(random, folder):
+    import transformers.models.qwen2.modeling_qwen2  # noqa: F401 - imported outside the time limit
+
+    text = _mutate_within_limit(lambda: mutations.data(random, QWEN2), r'_layers": (\d+)', 16)
+    (folder / "config.json").write_text(text, encoding="utf-8")
+    return ["predict", "--workload", f"hf:{folder / 'config.json'}:seq_len=8", "--ranks", "1"]
 
 
 def plan(random, folder):
@@ -245,6 +318,7 @@ CASES = {
     for case in (
         *(cluster, device, predict_cluster, strategy, one_strategy, strategy_file, numbers, workload, configuration),
         *(compute, profile, table, sweep, trace, figures, grids, report, plan),
+        *(export, resume, statistics, validation, transformers_config),
     )
 }
 
@@ -270,14 +344,20 @@ def cpu_time_limit(given):
 def run(case, random, folder):
     """The arguments, the exit code and all that one mutated command prints; raises whatever it raises."""
     args = case(random, folder)
+    with cpu_time_limit(args):
+        return args, *call(args)
+
+
+def call(args):
+    """Run a command in this process, and return its exit code and output."""
     out, err = io.StringIO(), io.StringIO()
     code = 0
-    with cpu_time_limit(args), contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
             main([arg for arg in args if arg])
         except SystemExit as left:
             code = left.code or 0
-    return args, code, err.getvalue() + out.getvalue()
+    return code, err.getvalue() + out.getvalue()
 
 
 def _too_long(number, frame):

@@ -1,5 +1,6 @@
 """Seeded random mutations of text, JSON data and bytes."""
 
+import copy
 import json
 import re
 
@@ -110,6 +111,11 @@ def data(random, given):
     """Plain data as JSON, one to three of its nodes replaced, dropped or moved; or its text edited."""
     if random.random() < 0.2:
         return text(random, json.dumps(given))
+    return json.dumps(values(random, given))
+
+
+def values(random, given):
+    """Return a copy of JSON data in which one to three nodes are replaced, dropped or moved."""
     given = json.loads(json.dumps(given))
     for _ in range(random.choice((1, 1, 2, 3))):
         places = list(_walk_nodes(given))
@@ -122,8 +128,8 @@ def data(random, given):
             other, place = random.choice(places)
             holder[key] = json.loads(json.dumps(other[place]))
         else:
-            holder[key] = random.choice(VALUES)
-    return json.dumps(given)
+            holder[key] = copy.deepcopy(random.choice(VALUES))
+    return given
 
 
 def _walk_nodes(given):

@@ -2,11 +2,9 @@
 
 import json
 import sys
-from types import SimpleNamespace
 
 import pytest
 import torch
-from torch import nn
 
 from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
@@ -108,7 +106,7 @@ def test_workload_string_splits_into_name_and_options():
             "'seq_len' is given twice in 'gpt2:seq_len=8,seq_len=9'",
         ),
         ("gpt2:seq_len=", ConfigurationError, "'seq_len=' in 'gpt2:seq_len=' is not an option"),
-        ("gpt2:seq_len=-1", ConfigurationError, "gpt2: seq_len=-1 does not fit; give an integer, 1 to 2,147,483,647"),
+        ("gpt2:seq_len=-1", ConfigurationError, "gpt2: seq_len=-1 is too small; give 1 or more"),
         (
             "gpt2:seq_lne=8",
             UnknownNameError,
@@ -120,7 +118,7 @@ def test_workload_string_splits_into_name_and_options():
             UnknownNameError,
             "no attention of workload 'gpt2' is called 'fuse'; did you mean 'fused'",
         ),
-        ("dlrm:skew=much", ConfigurationError, "dlrm: skew='much' does not fit; give a number, zero or more"),
+        ("dlrm:skew=much", ConfigurationError, "dlrm: skew='much' does not fit; give a number"),
         (
             "alexnet:activation_checkpoint=blocks",
             ConfigurationError,
@@ -210,7 +208,7 @@ def test_unsupported_hf_config_raises(workdir):
     with pytest.raises(TaskError, match="a gpt2 configuration gives n_head, and this one does not"):
         hf_workload(str(file))
     file.write_text("[1]")
-    with pytest.raises(TaskError, match="is not a Hugging Face configuration: it has no model_type"):
+    with pytest.raises(TaskError, match="is not a valid Hugging Face configuration: expected an object"):
         hf_workload(str(file))
 
 
@@ -220,57 +218,6 @@ def test_missing_transformers_gives_install_hint(monkeypatch):
         get_workload("hf:somebody/something")
     assert "hf:somebody/something needs the package transformers, which is not installed" in str(caught.value)
     assert "pip install geartrain[transformers]" in str(caught.value) and "gpt2-xl" in str(caught.value)
-
-
-class FakeHFModel(nn.Module):
-    """A minimal model with the interface of a `transformers` model."""
-
-    main_input_name = "input_ids"
-
-    def __init__(self, config):
-        super().__init__()
-        self.config, self.body, self.head = config, nn.Embedding(37, config.width), nn.Linear(config.width, 37)
-
-    def forward(self, input_ids):
-        return SimpleNamespace(logits=self.head(self.body(input_ids)))
-
-
-def test_other_hf_models_are_built_with_transformers(monkeypatch):
-    config = SimpleNamespace(is_encoder_decoder=False, architectures=["TinyForCausalLM"], width=8)
-    asked = []
-
-    def from_pretrained(name, **options):
-        asked.append((name, options))
-        if name == "somebody/odd":
-            raise ValueError("set the option `trust_remote_code=True`")
-        if name != "somebody/tiny":
-            raise OSError("not in the cache")
-        return config
-
-    def from_config(given, trust_remote_code):
-        assert trust_remote_code is False
-        model = FakeHFModel(given)
-        assert model.head.weight.is_meta
-        return model
-
-    monkeypatch.setitem(
-        sys.modules,
-        "transformers",
-        SimpleNamespace(
-            __version__="0",
-            AutoConfig=SimpleNamespace(from_pretrained=from_pretrained),
-            AutoModelForCausalLM=SimpleNamespace(from_config=from_config),
-        ),
-    )
-    workload = get_workload("hf:somebody/tiny:seq_len=5,dtype=bf16")
-    assert asked == [("somebody/tiny", {"local_files_only": True, "trust_remote_code": False})]
-    assert (workload.num_parameters, workload.dtype) == (2 * 37 * 8 + 37, "bf16")
-    with pytest.raises(UnknownNameError, match="no cached configuration of transformers is called 'somebody/tony'"):
-        get_workload("hf:somebody/tony")
-    with pytest.raises(
-        TaskError, match="the configuration of somebody/odd names Python code of its own, which is not run"
-    ):
-        get_workload("hf:somebody/odd")
 
 
 def test_user_model_file_is_traced(own):

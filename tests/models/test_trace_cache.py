@@ -4,7 +4,6 @@ import pytest
 
 from geartrain.models import trace_cache as module
 from geartrain.models.trace_cache import cached_workload
-from geartrain.perf.workload.serialization import as_plain, from_plain
 from geartrain.perf.workload.spec import Block, EmbeddingLookup, Kernel, Layer, ParameterSpec, StepMemory, Workload
 
 KERNEL = Kernel(
@@ -37,10 +36,11 @@ def fail_if_traced():
     raise AssertionError("traced, though it was cached")
 
 
-def test_workload_serialization_round_trips_exactly():
-    again = from_plain(Workload, as_plain(WORKLOAD))
-    assert again == WORKLOAD
-    assert repr(again) == repr(WORKLOAD)  # also where 3 == 3.0
+def test_changed_number_is_detected(folder):
+    cached_workload("w", lambda: WORKLOAD)
+    (path,) = folder.iterdir()
+    path.write_text(path.read_text().replace('"update":7', '"update":8'))
+    assert cached_workload("w", lambda: WORKLOAD) is WORKLOAD
 
 
 def test_second_request_hits_cache(folder):

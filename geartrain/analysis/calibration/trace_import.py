@@ -79,7 +79,7 @@ class _TracedOp:
     def matmul_dims(self) -> tuple[float, float, float, float] | None:
         """Return (m, n, k, batch count) of a matmul, or None for other operations."""
         factors = [dims for dims in self.dims if len(dims) >= 2][-2:]
-        if self.base not in ("mm", "addmm", "bmm", "baddbmm") or len(factors) < 2:
+        if self.base not in ("mm", "addmm", "bmm", "baddbmm") or len(factors) < 2 or not all(map(all, factors)):
             return None
         left, right = factors
         return left[-2], right[-1], left[-1], math.prod(left[:-2])
@@ -128,6 +128,15 @@ def profile_from_trace(path: Path, *, device: Device, name: str) -> DeviceProfil
 
 
 @dataclass(frozen=True, slots=True)
+class _ProfilerArgs:
+    """The arguments of an event: the id that links a launch to its kernel, and an operator's inputs."""
+
+    correlation: int | str | None = None
+    dims: Annotated[tuple[list[int | list[Any]], ...], Field(alias="Input Dims")] = ()
+    types: Annotated[tuple[str, ...], Field(alias="Input type")] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class _ProfilerEvent:
     """The fields read from a Chrome trace event. Times are in microseconds."""
 
@@ -136,13 +145,7 @@ class _ProfilerEvent:
     cat: str = ""
     dur: Microseconds = 0.0
     tid: int | str | None = None
-    args: dict[str, Any] = field(default_factory=dict)
-
-    @property
-    def correlation_id(self) -> int | str | None:
-        """The id that links a launch to its kernel."""
-        value = self.args.get("correlation")
-        return value if isinstance(value, int | str) else None
+    args: _ProfilerArgs = _ProfilerArgs()
 
 
 def _read_events(path: Path) -> list[_ProfilerEvent]:
@@ -153,10 +156,12 @@ def _read_events(path: Path) -> list[_ProfilerEvent]:
         raise ConfigurationError(
             f"{str(path)!r} is not a trace of torch.profiler: it has no traceEvents; write one with export_chrome_trace"
         )
-    complete_events = [event for event in events if isinstance(event, dict) and event.get("ph") == "X"]
-    return validate_dataclass(
-        list[_ProfilerEvent], complete_events, repr(str(path)), "trace of torch.profiler", ConfigurationError
-    )
+    source, description = repr(str(path)), "trace of torch.profiler"
+    return [
+        validate_dataclass(_ProfilerEvent, event, source, description, ConfigurationError, key=f"traceEvents[{index}]")
+        for index, event in enumerate(events)
+        if not isinstance(event, dict) or event.get("ph") == "X"
+    ]
 
 
 def _file_size(path: Path) -> int:
@@ -166,8 +171,8 @@ def _file_size(path: Path) -> int:
 @cache
 def _op_kind(base: str) -> str:
     """Classify an ATen operator as "own" (primitive), "composed" (composite) or "view"."""
-    packet = getattr(torch.ops.aten, base, None)
-    if packet is None:
+    packet: Any = getattr(torch.ops.aten, base, None)
+    if not hasattr(packet, "overloads"):
         return "own"
     funcs = [getattr(packet, overload) for overload in packet.overloads()]
     if funcs[0].is_view:
@@ -189,17 +194,14 @@ def _extract_operations(events: Iterable[_ProfilerEvent]) -> tuple[list[_TracedO
             continue
         ends[thread] = begin + event.dur
         if _op_kind(base) == "own":
-            dims = [
-                item if isinstance(item, list) and all(isinstance(i, int) and i >= 0 for i in item) else []
-                for item in _as_list(event.args.get("Input Dims"))
-            ]
-            types = [str(item) for item in _as_list(event.args.get("Input type"))]
-            operations.append(_TracedOp(base, begin, ends[thread], dims, types))
+            dims = [_tensor_shape(item) for item in event.args.dims]
+            operations.append(_TracedOp(base, begin, ends[thread], dims, event.args.types))
     return operations, starts
 
 
-def _as_list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []
+def _tensor_shape(dims: Sequence[Any]) -> Sequence[int]:
+    """Return `dims` if it is the shape of one tensor, or an empty shape, as for a list of tensors."""
+    return dims if all(isinstance(size, int) and size >= 0 for size in dims) and math.prod(dims) < 2**63 else []
 
 
 def _attach_launches(events: Iterable[_ProfilerEvent], operations: Sequence[_TracedOp]) -> None:
@@ -213,9 +215,9 @@ def _attach_launches(events: Iterable[_ProfilerEvent], operations: Sequence[_Tra
             index = bisect.bisect_right(begins, event.ts) - 1
             if index >= 0 and event.ts <= ordered[index].end:
                 ordered[index].launches.append((event.ts, event.ts + event.dur))
-                owners[event.correlation_id] = ordered[index]
+                owners[event.args.correlation] = ordered[index]
     for event in events:
-        owner = owners.get(event.correlation_id) if event.cat in _DEVICE_EVENTS else None
+        owner = owners.get(event.args.correlation) if event.cat in _DEVICE_EVENTS else None
         if owner is not None:
             owner.kernels.append(event.dur)
 
@@ -311,4 +313,8 @@ def _means_by_op(values: Mapping[str, Sequence[float]]) -> dict[str, float]:
 
 def _overloads(base: str) -> list[str]:
     packet = getattr(torch.ops.aten, base, None)
-    return [name for name in packet.overloads() if "out" not in name] if packet else ["default"]
+    return (
+        [name for name in packet.overloads() if "out" not in name]
+        if packet and hasattr(packet, "overloads")
+        else ["default"]
+    )

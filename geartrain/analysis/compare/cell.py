@@ -10,6 +10,7 @@ from typing import Any
 
 from geartrain.analysis.compare.faults import FAULT_KEYS, FaultImpact, measure_fault_impact, without_events
 from geartrain.analysis.compare.grid import BASELINE_STEPS, Cell, Grid
+from geartrain.analysis.report.file_schemas import RunSchema
 from geartrain.analysis.report.run_loader import LossPoint, loss_curve, read_run
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError, TaskError
 from geartrain.common.usercode.stack_frames import report_user_errors
@@ -261,7 +262,7 @@ def _rerun_notes(folder: RunFolder) -> tuple[str, ...]:
     """Return a note if a completed run must be repeated because its record was modified."""
     if (folder.path / RUN_FILE).exists():
         try:
-            read_checksummed_json(folder.path / RUN_FILE, "record of a run")
+            read_checksummed_json(folder.path / RUN_FILE, "record of a run", RunSchema)
         except ConfigurationError as problem:
             return (f"{problem}; it runs again",)
     return ()
@@ -433,7 +434,7 @@ def read_result(grid: Grid, cell: Cell) -> CellResult | None:
         return None
     folder = grid.out / cell.folder
     try:
-        run = read_checksummed_json(folder / RUN_FILE, "record of a run")
+        run = read_checksummed_json(folder / RUN_FILE, "record of a run", RunSchema)
         if run["config"] != to_jsonable(grid.config(cell)) or run["summary"]["error"] is not None:
             return None
         return _from_summary(grid, cell, run["summary"], folder)
@@ -456,6 +457,8 @@ def _from_summary(grid: Grid, cell: Cell, summary: dict[str, Any], folder: Path)
             codec=summary.get("codec") or 0.0,
             wire=summary.get("communication") or 0.0,
         )
+        if None in asdict(mean).values():
+            raise ValueError("the step time has no complete breakdown")
     return CellResult(
         cell=cell,
         engine=grid.engine_name,

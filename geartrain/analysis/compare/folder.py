@@ -17,6 +17,7 @@ from typing import Any
 
 from geartrain.analysis.compare.cell import CHECKPOINT_DIR
 from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.report.file_schemas import GridSchema, NonNegative
 from geartrain.analysis.report.page import REPORT_FILE
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.write import output_folder, remove_outputs, write_files_atomically
@@ -63,7 +64,9 @@ class GridFolder:
                 _check_same_config(self.path, saved["cells"], to_jsonable(cells))
             else:  # resuming with new world sizes; save them for later resumes
                 write_files_atomically({self.path / GRID_FILE: checksummed_json(content)})
-            self.baselines = read_checksummed_json(self.path / BASELINES_FILE, "list of baselines")
+            self.baselines = read_checksummed_json(
+                self.path / BASELINES_FILE, "list of baselines", dict[str, NonNegative | None]
+            )
             return
         write_files_atomically(
             {self.path / BASELINES_FILE: checksummed_json({}), self.path / GRID_FILE: checksummed_json(content)}
@@ -92,10 +95,7 @@ def read_grid(folder: Path) -> dict[str, Any]:
             f"there is no comparison to resume in {str(folder)!r}: it has no {GRID_FILE}\n"
             "  give a folder that `geartrain compare --out` wrote"
         )
-    saved = read_checksummed_json(folder / GRID_FILE, "description of a grid")
-    if saved.get("format") != FORMAT:
-        raise ConfigurationError(f"the grid in {str(folder)!r} is of another version of geartrain; start a new one")
-    return saved
+    return read_checksummed_json(folder / GRID_FILE, "description of a grid", GridSchema)
 
 
 def _check_files(folder: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:

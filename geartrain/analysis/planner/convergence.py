@@ -12,11 +12,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, NonNegativeInt, PositiveInt
 
 from geartrain.analysis.compare.folder import COMPARE_FILE, read_grid
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json
+from geartrain.common.read import read_json, validate_dataclass
 
 _REFERENCE = "synchronous"
 
@@ -77,8 +77,8 @@ class _ResultRow(BaseModel):
 
     strategy: str
     cluster: str
-    ranks: int
-    steps: int
+    ranks: PositiveInt
+    steps: NonNegativeInt
     time_to_target: float | None
     error: str | None
 
@@ -89,11 +89,10 @@ def _read_rows(folder: Path) -> list[_ResultRow]:
             f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
         )
     content = read_json(folder / COMPARE_FILE, "list of results", ConfigurationError)
-    try:
-        rows = TypeAdapter(list[_ResultRow]).validate_python(content)
-    except ValidationError as error:
-        raise ConfigurationError(f"{str(folder / COMPARE_FILE)!r} is not a list of results: {error}") from error
-    return [row for row in rows if row.error is None]
+    rows = validate_dataclass(
+        list[_ResultRow], content, repr(str(folder / COMPARE_FILE)), "list of results", ConfigurationError
+    )
+    return [row for row in rows if row.error is None and row.steps]
 
 
 def _comparable_rows(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, list[_ResultRow]]:
@@ -101,7 +100,7 @@ def _comparable_rows(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, lis
 
     All returned rows are from one cluster.
     """
-    reached = [row for row in rows if row.strategy == _REFERENCE and row.time_to_target is not None and row.steps > 0]
+    reached = [row for row in rows if row.strategy == _REFERENCE and row.time_to_target is not None]
     if not reached:
         raise ConfigurationError(
             f"in {str(folder)!r} no run of {_REFERENCE} reached the target, and the others are compared with it\n"

@@ -24,7 +24,7 @@ _LEGEND = {"compute": "training", "wait": "lost work or restart", "background": 
 
 def fault_figure(run: SavedRun) -> FigureView | None:
     """Return the timeline of a run's faults and restarts, or None if it had neither."""
-    faults, restarts = _entries(run, "events"), _entries(run, "restarts")
+    faults, restarts = run.raw.get("events", []), run.raw.get("restarts", [])
     if not faults and not restarts:
         return None
     run_end = max((float(rank.get("time") or 0.0) for rank in run.ranks), default=0.0)
@@ -49,11 +49,6 @@ def fault_figure(run: SavedRun) -> FigureView | None:
         notes=_describe_restarts(restarts),
         width="wide",
     )
-
-
-def _entries(run: SavedRun, key: str) -> list[JsonObject]:
-    entries = run.raw.get(key)
-    return [entry for entry in entries if isinstance(entry, dict)] if isinstance(entries, list) else []
 
 
 def _fault_interval(fault: JsonObject, run_end: float) -> TimelineInterval:

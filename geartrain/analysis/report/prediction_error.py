@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.report.run_loader import VALIDATION_FILE, JsonObject, SavedRun, read_json
+from geartrain.analysis.report.file_schemas import ValidationSchema
+from geartrain.analysis.report.run_loader import VALIDATION_FILE, JsonObject, SavedRun
 from geartrain.analysis.report.run_pairs import PHASES, STEP_TIME, RunPair, pair_runs
 from geartrain.analysis.report.summary import format_workers
 from geartrain.common.errors import TaskError
-
-FORMAT_VERSION = 1
-"""Supported format version of validation.json."""
+from geartrain.common.read import read_bytes, validate_json
+from geartrain.perf.trace.files import MAX_RUN_FILE_BYTES
 
 _PHASE_JSON_KEYS = dict(zip(PHASES, ("step_time", "compute", "exposed_communication", "wait"), strict=True))
 
@@ -92,28 +92,22 @@ def read_validations(folders: Sequence[Path], runs: Sequence[SavedRun]) -> list[
 
 def _read_validation(folder: Path, runs: Mapping[Path, SavedRun]) -> SavedValidation:
     path = folder / VALIDATION_FILE
-    content = read_json(path)
-    try:
-        if content["format"] != FORMAT_VERSION:
-            raise ValueError(f"it has format {content['format']!r}, expected {FORMAT_VERSION}")
-        sections = [
-            SavedValidationSection(
-                name=name,
-                title=section["title"],
-                columns=section["columns"],
-                rows=section["rows"],
-                notes=section["notes"],
-                missed=section["missed"],
-                known_misses=section.get("known", 0),
-                checks=list(_parse_checks(section["details"].get("cells", ()), folder, runs)),
-            )
-            for name, section in content["sections"].items()
-        ]
-        return SavedValidation(folder, content["missed"], sections)
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise TaskError(
-            f"{str(path)!r} is not a validation result by this version: {error!r}\n  run `geartrain validate` again"
-        ) from error
+    text = read_bytes(path, "result of `validate`", TaskError, MAX_RUN_FILE_BYTES)
+    content = validate_json(ValidationSchema, text, repr(str(path)), "result of `validate`", TaskError)
+    sections = [
+        SavedValidationSection(
+            name=name,
+            title=section["title"],
+            columns=section["columns"],
+            rows=section["rows"],
+            notes=section["notes"],
+            missed=section["missed"],
+            known_misses=section.get("known", 0),
+            checks=list(_parse_checks(section["details"].get("cells", ()), folder, runs)),
+        )
+        for name, section in content["sections"].items()
+    ]
+    return SavedValidation(folder, content["missed"], sections)
 
 
 def _parse_checks(

@@ -9,21 +9,20 @@ from __future__ import annotations
 
 import gzip
 import hashlib
-import json
+import io
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.report.file_schemas import RunSchema, TraceSchema
-from geartrain.common import read
+from geartrain.analysis.report.file_schemas import RunSchema, StepSchema, SummarySchema, TraceSchema
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.read import parse_json, validate_dataclass
+from geartrain.common.read import read_bytes, validate_json
 from geartrain.perf.trace.files import (
-    CHECKSUM_KEY,
     MAX_RUN_FILE_BYTES,
     RUN_FILE,
     STEPS_FILE,
@@ -120,7 +119,7 @@ class SavedRun:
     @property
     def changes_learning(self) -> bool:
         """Whether the run's strategy computes other weights than a single process would."""
-        return bool(_as_mapping(self.raw.get("config")).get("effect", "exact") != "exact")
+        return bool(self.raw.get("config", {}).get("effect", "exact") != "exact")
 
     @property
     def throughput(self) -> float | None:
@@ -190,83 +189,95 @@ def _read_tree(folder: Path) -> tuple[list[SavedRun], list[TaskError]]:
 
 def read_run(folder: Path) -> SavedRun:
     """Load one run folder. Raises `TaskError` if its run.json is corrupt."""
-    raw = _read_run_file(folder / RUN_FILE)
-    summary, config = _as_mapping(raw.get("summary")), _as_mapping(raw.get("config"))
-    estimate = _as_mapping(raw.get("analytical"))
-    ranks = [_as_mapping(rank) for rank in _as_list(raw.get("ranks"))]
+    try:
+        raw = read_checksummed_json(folder / RUN_FILE, "record of a run", RunSchema, require_checksum=False)
+    except ConfigurationError as error:
+        raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
+    summary, config, ranks = raw.get("summary", {}), raw.get("config", {}), raw.get("ranks", [])
     rows = list(step_rows(folder))
-    metrics = _as_mapping(summary.get("metrics"))
     return SavedRun(
         **_summary_fields(summary),
-        subject=str(config.get("subject") or ""),
-        batch=_as_non_negative(config.get("batch")),
-        max_bytes_sent=_as_non_negative(summary.get("busiest_rank_sends")),
-        metric_name=str(next(iter(metrics), "metric")),
-        error=_as_text(summary.get("error")) or _as_text(raw.get("interrupted")),
+        subject=config.get("subject", ""),
+        batch=config.get("batch"),
+        max_bytes_sent=summary.get("busiest_rank_sends"),
+        metric_name=next(iter(summary.get("metrics", ())), "metric"),
+        error=summary.get("error") or raw.get("interrupted") or None,
         curve=loss_curve(ranks, rows),
         consensus=_consensus_curve(rows),
         ranks=ranks,
-        waits=[
-            (int(rank), None if other is None else int(other), float(seconds))
-            for rank, other, seconds in _as_list(raw.get("waits"))
-        ],
-        link_bytes={str(name): float(nbytes) for name, nbytes in _as_mapping(raw.get("link_bytes")).items()},
-        notes=_check_files(folder, _as_mapping(raw.get("files"))),
-        raw={**raw, "analytical": estimate},
+        waits=raw.get("waits", []),
+        link_bytes=raw.get("link_bytes", {}),
+        notes=list(_check_files(folder, raw.get("files", {}))),
+        raw=raw,
         folder=folder,
     )
 
 
-def _check_files(folder: Path, checksums: JsonObject) -> list[str]:
-    """Return a warning for each file that does not match its recorded checksum."""
-    changed = [name for name in checksums if not _matches_checksum(folder / name, checksums[name])]
-    return [f"{str(folder / name)!r} is damaged, cut off or gone: what is drawn of it ends early" for name in changed]
+def _check_files(folder: Path, checksums: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each data file of a run that does not match its schema or its recorded checksum."""
+    parsers: dict[str, Callable[[Path], Iterable[Any]]] = {STEPS_FILE: _parse_steps, TRACE_FILE: _parse_trace}
+    for name, parse in parsers.items():
+        path = folder / name
+        if name not in checksums and not path.exists():
+            continue
+        try:
+            list(parse(path))
+            if name in checksums and hashlib.sha256(_read_file(path)).hexdigest() != checksums[name]:
+                raise TaskError("it does not match its checksum")
+        except TaskError as error:
+            yield f"{str(path)!r} is damaged, cut off or gone: {error}"
 
 
-def _matches_checksum(path: Path, checksum: object) -> bool:
+def _read_file(path: Path) -> bytes:
+    return read_bytes(path, "file", TaskError, MAX_RUN_FILE_BYTES)
+
+
+def _parse_steps(path: Path) -> Iterator[JsonObject]:
+    for number, line in enumerate(_read_file(path).splitlines(), start=1):
+        yield validate_json(StepSchema, line, f"line {number}", "step", TaskError)
+
+
+def _parse_trace(path: Path) -> JsonObject:
     try:
-        return hashlib.sha256(path.read_bytes()).hexdigest() == checksum
-    except OSError:
-        return False
+        with gzip.open(io.BytesIO(_read_file(path))) as file:
+            text = file.read(MAX_RUN_FILE_BYTES)
+    except (OSError, EOFError, zlib.error) as error:
+        raise TaskError(f"it is not a valid gzip file: {error}") from error
+    return validate_json(TraceSchema, text, "it", "trace", TaskError)
 
 
 def read_trace(run: SavedRun) -> JsonObject | None:
-    """Return the run's trace in Chrome trace format, or None if it is missing or corrupt."""
-    if run.folder is None:
-        return None
+    """Return the run's trace in Chrome trace format, or None if it is missing or corrupt (see `run.notes`)."""
     try:
-        text = gzip.decompress((run.folder / TRACE_FILE).read_bytes()).decode()
-        trace = _as_mapping(parse_json(text, TRACE_FILE, "trace of a run", TaskError))
-        validate_dataclass(TraceSchema, trace, TRACE_FILE, "trace of a run", TaskError)
-    except (OSError, EOFError, ValueError, zlib.error, TaskError):
+        return None if run.folder is None else _parse_trace(run.folder / TRACE_FILE)
+    except TaskError:
         return None
-    return trace
 
 
 def _summary_fields(summary: JsonObject) -> dict[str, Any]:
     """Parse the `SavedRun` fields that appear both in compare.json and in the summary of run.json."""
     variation = "".join(f", {name} {summary[name]}" for name in ("lr_scale", "seed") if name in summary)
     return {
-        "strategy": str(summary.get("strategy") or "run") + variation,
-        "engine": str(summary.get("engine") or ""),
-        "cluster": str(summary.get("cluster") or ""),
-        "workers": int(_as_non_negative(summary.get("ranks")) or 0),
-        "steps": int(_as_non_negative(summary.get("steps")) or 0),
-        "step_time": _as_non_negative(summary.get("step_time")),
-        "compute": _as_non_negative(summary.get("compute")) or 0.0,
-        "exposed": _as_non_negative(summary.get("exposed_communication")) or 0.0,
-        "wait": _as_non_negative(summary.get("wait")) or 0.0,
-        "codec": _as_non_negative(summary.get("codec")),
-        "in_flight": _as_non_negative(summary.get("communication")),
-        "hidden": _as_non_negative(summary.get("hidden_communication")),
-        "residual_bytes": _as_non_negative(summary.get("residual_memory")),
-        "bytes_sent": _as_non_negative(summary.get("bytes_sent_per_rank")),
-        "messages": _as_non_negative(summary.get("messages_per_rank")),
-        "efficiency": _as_non_negative(summary.get("efficiency")),
-        "final_loss": _as_finite(summary.get("final_loss")),
-        "metric": _as_finite(summary.get("metric")),
-        "time_to_target": _as_non_negative(summary.get("time_to_target")),
-        "analytical_step_time": _as_non_negative(summary.get("analytical_step_time")),
+        "strategy": summary.get("strategy", "run") + variation,
+        "engine": summary.get("engine") or "",
+        "cluster": summary.get("cluster") or "",
+        "workers": summary.get("ranks") or 0,
+        "steps": summary.get("steps") or 0,
+        "step_time": summary.get("step_time"),
+        "compute": summary.get("compute") or 0.0,
+        "exposed": summary.get("exposed_communication") or 0.0,
+        "wait": summary.get("wait") or 0.0,
+        "codec": summary.get("codec"),
+        "in_flight": summary.get("communication"),
+        "hidden": summary.get("hidden_communication"),
+        "residual_bytes": summary.get("residual_memory"),
+        "bytes_sent": summary.get("bytes_sent_per_rank"),
+        "messages": summary.get("messages_per_rank"),
+        "efficiency": summary.get("efficiency"),
+        "final_loss": summary.get("final_loss"),
+        "metric": summary.get("metric"),
+        "time_to_target": summary.get("time_to_target"),
+        "analytical_step_time": summary.get("analytical_step_time"),
     }
 
 
@@ -275,10 +286,8 @@ def _read_comparison_index(folder: Path) -> Iterator[SavedRun]:
     path = folder / COMPARISON_FILE
     if not path.is_file():
         return
-    content = read_json(path)
-    cells = content.get("cells") if isinstance(content, Mapping) else content
-    for cell in map(_as_mapping, _as_list(cells)):
-        error = _as_text(cell.get("error")) or "it left no files: it failed at its start, or never ran"
+    for cell in validate_json(list[SummarySchema], _read_file(path), repr(str(path)), "list of results", TaskError):
+        error = cell.get("error") or "it left no files: it failed at its start, or never ran"
         yield SavedRun(**_summary_fields(cell), error=error)
 
 
@@ -287,16 +296,16 @@ def loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list[
     non_workers = {rank.get("rank") for rank in ranks if rank.get("role", "worker") != "worker"}
     sums: dict[int, list[float]] = defaultdict(lambda: [0.0, 0.0, 0.0])
     worker_rows = [row for row in rows if row.get("rank") not in non_workers]
-    origin = min((_as_finite(row.get("begin")) or 0.0 for row in worker_rows), default=0.0)
+    origin = min((row.get("begin") or 0.0 for row in worker_rows), default=0.0)
     for row in worker_rows:
-        loss, step = _as_finite(row.get("loss")), _as_finite(row.get("step"))
-        if loss is None or step is None:
+        loss, step = row.get("loss"), row.get("step")
+        if loss is None or step is None or not math.isfinite(loss):
             continue
-        samples = _as_finite(row.get("items", row.get("samples")))
+        samples = row.get("items", row.get("samples"))
         totals = sums[int(step)]
         totals[0] += loss * (1.0 if samples is None else samples)
         totals[1] += 1.0 if samples is None else samples
-        totals[2] = max(totals[2], _as_finite(row.get("end")) or 0.0)
+        totals[2] = max(totals[2], row.get("end") or 0.0)
     return [LossPoint(step, end - origin, loss / n) for step, (loss, n, end) in sorted(sums.items()) if n > 0]
 
 
@@ -304,65 +313,13 @@ def _consensus_curve(rows: Sequence[JsonObject]) -> list[tuple[float, float]]:
     """Return the mean distance of the replicas from the average model, for each step that logged it."""
     distances_by_step: dict[float, list[float]] = defaultdict(list)
     for row in rows:
-        distance, step = _as_finite(row.get("consensus_distance")), _as_finite(row.get("step"))
+        distance, step = row.get("consensus_distance"), row.get("step")
         if distance is not None and step is not None:
             distances_by_step[step].append(distance)
     return [(step, sum(distances) / len(distances)) for step, distances in sorted(distances_by_step.items())]
 
 
 def step_rows(folder: Path) -> Iterator[JsonObject]:
-    """Yield the per-rank step records of a run folder, stopping at the first truncated line."""
-    try:
-        with (folder / STEPS_FILE).open(encoding="utf-8") as file:
-            for line in file:
-                yield _as_mapping(json.loads(line))
-    except (OSError, ValueError):
-        return
-
-
-def _read_run_file(path: Path) -> JsonObject:
-    content = read_json(path)
-    if not isinstance(content, Mapping):
-        raise TaskError(f"{str(path)!r} is not a geartrain run: expected an object, found {type(content).__name__}")
-    if CHECKSUM_KEY in content:
-        try:
-            return read_checksummed_json(path, "record of a run")
-        except ConfigurationError as error:
-            raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
-    try:
-        validate_dataclass(RunSchema, content, repr(str(path)), "run of geartrain", TaskError)
-    except TaskError as error:
-        raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
-    return content
-
-
-def read_json(path: Path) -> Any:
-    """Parse a JSON file of a run. Raises `TaskError` if it cannot be read."""
-    try:
-        return read.read_json(path, "file of a run", TaskError, max_bytes=MAX_RUN_FILE_BYTES)
-    except TaskError as error:
-        raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
-
-
-def _as_mapping(value: Any) -> JsonObject:
-    return value if isinstance(value, Mapping) else {}
-
-
-def _as_list(value: Any) -> Sequence[Any]:
-    return value if isinstance(value, list | tuple) else ()
-
-
-def _as_text(value: Any) -> str | None:
-    return str(value) if value else None
-
-
-def _as_finite(value: Any) -> float | None:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
-        return None
-    return value
-
-
-def _as_non_negative(value: Any) -> float | None:
-    """Return `value` if it is a number between 0 and 1e30, else None."""
-    number = _as_finite(value)
-    return None if number is None or not 0 <= number <= 1e30 else number
+    """Yield the per-rank step records of a run folder, up to the first invalid line (see `SavedRun.notes`)."""
+    with suppress(TaskError):
+        yield from _parse_steps(folder / STEPS_FILE)

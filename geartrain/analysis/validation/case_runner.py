@@ -38,6 +38,7 @@ import torch.distributed as dist
 from geartrain.analysis.calibration.op_timing import measure_table
 from geartrain.analysis.compare.cell import CellResult, run_cell
 from geartrain.analysis.compare.grid import Cell, Grid
+from geartrain.analysis.report.file_schemas import SavedCaseSchema
 from geartrain.analysis.validation.grid import ValidationCase
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
 from geartrain.common.usercode.trust import named_by_data
@@ -168,8 +169,12 @@ class CaseRunner:
         if self._out is None or not self._resume:
             return None
         try:
-            saved = read_checksummed_json(self._file(case), "outcome of a cell")
-            if saved["config"] != case_config(case) or saved["failed"]:
+            saved = read_checksummed_json(self._file(case), "validation case", SavedCaseSchema)
+            if (
+                saved["config"] != case_config(case)
+                or saved["failed"]
+                or not (saved["simulated"] and saved["measured"])
+            ):
                 return None
             return CaseOutcome(
                 case=case,
@@ -180,7 +185,7 @@ class CaseRunner:
                 host_busy=saved["host_busy"],
                 folders=saved["folders"] or {},
             )
-        except (KeyError, TypeError, ConfigurationError):
+        except ConfigurationError:
             return None
 
     def run(self, case: ValidationCase) -> CaseOutcome:

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.analysis.report.result import as_csv
-from geartrain.analysis.report.run_loader import SavedRun, read_runs, step_rows
-from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.analysis.report.run_loader import SavedRun, corruption_warnings, read_runs, step_rows
+from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.write import make_folder, write_files_atomically
 
 Row = dict[str, Any]
@@ -60,7 +60,10 @@ def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
     if not target:
         raise ConfigurationError(f"say where to: {kind}:{_TARGET_PLACEHOLDERS[kind]}")
     paths = [folders] if isinstance(folders, str | Path) else folders
-    saved = {run.folder: run for run in read_runs([Path(path) for path in paths]) if run.folder is not None}
+    loaded = read_runs([Path(path) for path in paths])
+    if damaged := corruption_warnings(loaded):
+        raise TaskError("\n".join([*damaged, "  nothing was exported; give only the folders of intact runs"]))
+    saved = {run.folder: run for run in loaded if run.folder is not None}
     if not saved:
         raise ConfigurationError("none of these runs has left files that could be sent")
     runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _distinct_names(saved), strict=True)]

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.compare.folder import read_grid
+from geartrain.analysis.compare.folder import GRID_FILE, read_grid
 from geartrain.analysis.compare.grid import Grid
 from geartrain.analysis.compare.plot import check_plot_path, write_plot
 from geartrain.analysis.compare.runner import Comparison
@@ -22,6 +22,7 @@ from geartrain.cli.launch import run_on_leader
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.cli.worker_counts import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.read import validate_dataclass
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,6 +117,10 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
             f"continue with the same call of geartrain.compare and "
             "resume=True"
         )
+    source = repr(str(options.resume / GRID_FILE))
+    saved = validate_dataclass(
+        CompareOptions, {**saved, "out": None}, source, "description of a grid", ConfigurationError, key="asked"
+    ).persistent_options()
     current = options.persistent_options()
     if "ranks" in explicit_flags and options.ranks != saved["ranks"]:
         batch = saved["batch"] or DEFAULT_BATCH_PER_WORKER * max(parse_worker_counts(saved["ranks"]))

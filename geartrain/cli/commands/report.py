@@ -10,9 +10,9 @@ from geartrain.cli.output import print_notes, stdout_console
 
 
 def report(folders: Sequence[Path], out: Path | None, overwrite: bool) -> int:
-    """Write the report and print its path. Return exit code 1 if any input file is corrupt."""
+    """Write the report and print its path. Return exit code 2 if any input file is corrupt."""
     damaged: list[str] = []
     path = write_report(folders, out, damaged.append, overwrite=overwrite)
     stdout_console().print(str(path), markup=False, soft_wrap=True)
     print_notes(*damaged)
-    return 1 if damaged else 0
+    return 2 if damaged else 0

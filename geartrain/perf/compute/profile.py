@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import AfterValidator, ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.read import read_json, record_input_file, validate_dataclass
@@ -138,6 +138,14 @@ class DeviceProfile:
         )
 
 
+def _check_curve(points: tuple[tuple[float, float], ...]) -> tuple[tuple[float, float], ...]:
+    try:
+        return TimeCurve(points).points
+    except ConfigurationError:
+        raise ValueError("expected [bytes, seconds] points above zero, both rising") from None
+
+
+@with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, kw_only=True)
 class _ProfileFile:
     """The schema of a profile file; see `DeviceProfile`."""
@@ -154,7 +162,7 @@ class _ProfileFile:
     cache: Annotated[int, Field(ge=1, le=SIZE.max_value)] | None
     cache_rate: Annotated[float, Field(ge=BANDWIDTH.min_value, le=BANDWIDTH.max_value)] | None
     device: Device
-    curves: Mapping[KernelClass, tuple[tuple[Amount, Seconds], ...]]
+    curves: Mapping[KernelClass, Annotated[tuple[tuple[Amount, Seconds], ...], AfterValidator(_check_curve)]]
     fits: Mapping[str, MatmulFit]
     overheads: HostOverheads
     table: dict[str, Any] | None

@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import read_json, record_input_file, validate_dataclass
@@ -146,6 +146,7 @@ class _TimingRow:
     bytes: Amount
 
 
+@with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, kw_only=True)
 class _TimingFile:
     """The schema of a timing table file."""

@@ -26,7 +26,7 @@ from typing import Any
 
 from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json
+from geartrain.common.read import read_json, validate_dataclass
 from geartrain.common.write import make_folder, report_write_errors, write_files_atomically
 from geartrain.perf.trace.breakdown import RankBreakdown, RunBreakdown
 from geartrain.perf.trace.chrome import chrome_trace
@@ -153,23 +153,33 @@ def checksummed_json(value: Mapping[str, Any]) -> bytes:
     return pretty_json({**content, CHECKSUM_KEY: _checksum(content)})
 
 
-def read_checksummed_json(path: Path, description: str) -> dict[str, Any]:
+def read_checksummed_json(
+    path: Path, description: str, schema: Any = None, *, require_checksum: bool = True
+) -> dict[str, Any]:
     """Read a file written by `checksummed_json` and return its content without the checksum.
 
     Args:
         path: File to read.
         description: Name of the content in error messages, e.g. "checkpoint".
+        schema: A `TypedDict` or dict type that the content must match.
+        require_checksum: If False, also accept a file that has no checksum.
 
     Raises:
-        ConfigurationError: If the checksum is missing or does not match.
+        ConfigurationError: If the content does not match the schema or the checksum.
     """
     content = read_json(path, description, ConfigurationError, max_bytes=MAX_RUN_FILE_BYTES)
-    if not isinstance(content, dict) or CHECKSUM_KEY not in content:
-        raise ConfigurationError(f"{str(path)!r} is not a {description} of this version of geartrain")
-    checksum = content.pop(CHECKSUM_KEY)
-    if checksum != _checksum(content):
+    checksum = content.pop(CHECKSUM_KEY, None) if isinstance(content, dict) else None
+    # The schema comes first, because its message names the key.
+    valid: dict[str, Any] = validate_dataclass(
+        schema or dict[str, Any], content, repr(str(path)), description, ConfigurationError
+    )
+    if checksum is None and require_checksum:
+        raise ConfigurationError(
+            f"{str(path)!r} is not a {description} of this version of geartrain: it has no checksum"
+        )
+    if checksum not in (None, _checksum(content)):
         raise ConfigurationError(f"the {description} {str(path)!r} is damaged: it is not as it was written")
-    return content
+    return valid
 
 
 def _checksum(content: Any) -> str:

@@ -17,6 +17,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import Field, dataclass, fields
 from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, get_type_hints
 
+import pydantic
+
 from geartrain.common.errors import StrategyError
 from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
 from geartrain.common.spec_string import MAX_FLOAT_OPTION
@@ -30,14 +32,6 @@ class Range:
     max: float | None = None
     above: float | None = None
     below: float | None = None
-
-    def violation(self, value: float) -> str:
-        """Return "small" or "large" if `value` is out of range, and an empty string otherwise."""
-        if (self.min is not None and value < self.min) or (self.above is not None and value <= self.above):
-            return "small"
-        if (self.max is not None and value > self.max) or (self.below is not None and value >= self.below):
-            return "large"
-        return ""
 
     def __str__(self) -> str:
         if self.min is not None and self.max is not None:
@@ -67,19 +61,19 @@ Size = Annotated[int, "size", Range(1)]
 
 @dataclass(frozen=True)
 class OptionType:
-    """The values that a strategy option accepts, derived from its type annotation.
+    """The values that an option of a strategy or workload accepts.
 
     Attributes:
         type: `int`, `float`, `bool`, `str`, or a `Literal` of strings.
         optional: Whether None is allowed.
-        is_size: Whether the option is a `Size`.
+        is_size: Whether the option is a size in bytes.
         range: Bounds for numeric values.
     """
 
     type: Any
-    optional: bool
-    is_size: bool
-    range: Range
+    optional: bool = False
+    is_size: bool = False
+    range: Range = Range(0)
 
     def __str__(self) -> str:
         if self.is_size:
@@ -96,17 +90,46 @@ class OptionType:
         """The allowed values of a `Literal` option. Empty for other types."""
         return get_args(self.type) if get_origin(self.type) is Literal else ()
 
-    def accepts(self, value: Any) -> bool:
-        """Return whether `value` has this option's type. Options of non-primitive types are not checked."""
+    def problem(self, value: Any) -> str:
+        """Return what is wrong with `value`, as in "is too small; give 1 or more", or "" if it is valid.
+
+        Options of other types than those listed for `type` are left to their owner to check.
+        """
         if value is None:
-            return self.optional
-        if self.choices:
-            return value in self.choices
-        if isinstance(value, bool) or self.type is bool:
-            return isinstance(value, bool) and self.type is bool
-        if self.type not in (int, float, str):
-            return True
-        return isinstance(value, (int, float) if self.type is float else self.type)
+            return "" if self.optional else f"does not fit; give {self}"
+        if not self.choices and self.type not in (int, float, bool, str):
+            return ""
+        try:
+            _validator(self).validate_python(value, strict=True)
+        except pydantic.ValidationError as error:
+            return self._explain(error.errors()[0]["type"], value)
+        return ""
+
+    @property
+    def limit(self) -> float:
+        """The largest magnitude of a number, whatever `range` allows."""
+        return MAX_INT_OPTION if self.type is int and not self.is_size else MAX_FLOAT_OPTION
+
+    def _explain(self, error_type: str, value: Any) -> str:
+        if "_than" not in error_type:
+            return f"does not fit; give {self}"
+        if abs(value) > self.limit:
+            return "is too large; give a smaller number"
+        if math.isnan(value):
+            return "is not a finite number; give one"
+        return f"is too {'small' if error_type.startswith('greater') else 'large'}; give {self.range}"
+
+
+@functools.cache
+def _validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
+    if option.type not in (int, float):
+        return pydantic.TypeAdapter(option.type)
+    bounds, limit = option.range, option.type(option.limit)
+    lowest = -limit if bounds.min is None else max(bounds.min, -limit)
+    highest = limit if bounds.max is None else min(bounds.max, limit)
+    return pydantic.TypeAdapter(
+        Annotated[option.type, pydantic.Field(ge=lowest, le=highest, gt=bounds.above, lt=bounds.below)]
+    )
 
 
 def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:
@@ -138,17 +161,8 @@ def validate_options(strategy: Any) -> None:
     """Raise `StrategyError` if an option has the wrong type, is not a valid choice, or is out of range."""
     for key, option_type in option_types(type(strategy)).items():
         value = getattr(strategy, key)
-        if not option_type.accepts(value):
-            raise invalid_option_error(strategy.name, key, value, option_type)
-        if isinstance(value, bool) or not isinstance(value, int | float):
-            continue
-        prefix = f"{strategy.name}: {key}={value!r}"
-        if math.isnan(value):
-            raise StrategyError(f"{prefix} is not a finite number; give one")
-        if abs(value) > (MAX_INT_OPTION if option_type.type is int and not option_type.is_size else MAX_FLOAT_OPTION):
-            raise StrategyError(f"{prefix} is too large; give a smaller number")
-        if violation := option_type.range.violation(value):
-            raise StrategyError(f"{prefix} is too {violation}; give {option_type.range}")
+        if problem := option_type.problem(value):
+            raise StrategyError(f"{strategy.name}: {key}={value!r} {problem}")
 
 
 def invalid_option_error(name: str, key: str, value: Any, option_type: OptionType) -> StrategyError:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from geartrain.analysis.compare.cell import read_result
+from geartrain.analysis.compare.cell import read_result, run_cell
 from geartrain.analysis.compare.folder import diff_configs
 from geartrain.analysis.compare.runner import run_grid
 from geartrain.common.errors import ConfigurationError, DeadlockError
@@ -48,8 +48,9 @@ def test_starting_a_run_clears_its_completion_record(tmp_path):
             raise KeyboardInterrupt
 
     run_grid(grid(out=tmp_path), RecordingProgress())
-    run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress())
-    one = grid(out=tmp_path)
+    one = grid(engine=FakeEngine(trouble), out=tmp_path)
+    with pytest.raises(KeyboardInterrupt):
+        run_cell(one, one.cells[0])
     assert read_result(one, one.cells[0]) is None and read_result(one, one.cells[1]) is not None
 
 

@@ -82,7 +82,7 @@ def test_missing_values_load_as_none(tmp_path):
     assert read_trace(run) is None
 
 
-@pytest.mark.parametrize(("content", "expected"), [("{", "it is not JSON"), ("[1]", "expected an object, found list")])
+@pytest.mark.parametrize(("content", "expected"), [("{", "it is not JSON"), ("[1]", "expected an object, got")])
 def test_corrupt_run_file_raises_with_its_path(tmp_path, content, expected):
     (tmp_path / "run.json").write_text(content)
     with pytest.raises(TaskError, match=expected) as caught:

@@ -125,8 +125,8 @@ def test_saving_takes_no_virtual_time(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"moment": "noon"}, r"moment: input should be a valid number"),
-        ({"state": ["rank-000"]}, r"state: input should be a valid"),
+        ({"moment": "noon"}, r"moment: expected a number"),
+        ({"state": ["rank-000"]}, r"state: expected an object"),
         ({"ranks": [0]}, "contradicts itself on the number of ranks"),
         ({"format": 1}, "of another version"),
         ({"state": {"/dev/zero": "0"}}, "should match pattern"),

@@ -1,0 +1,149 @@
+"""Reads a Hugging Face `config.json` as plain data.
+
+Transformers lets a configuration name remote code, attention kernels on the Hub and other models. Nothing that a file
+names is downloaded or imported here.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import ConfigDict, Field, with_config
+from typing_extensions import TypedDict
+
+from geartrain.common.errors import TaskError
+from geartrain.common.read import read_text, validate_dataclass, validate_json
+from geartrain.common.resource_limits import MAX_INT_OPTION
+
+_DESCRIPTION = "Hugging Face configuration"
+_OWN_MODEL_HINT = "write a function that makes the model, and give path/file.py:function"
+
+_MAX_LAYERS = 1000  # several times the deepest models; every layer is traced
+_MAX_COUNTS = {r".*_layers?|depths?": _MAX_LAYERS, r".*_experts": 2**14, r"num_labels": 2**20}
+"""Limits, by key pattern, of the counts for which Transformers creates one Python object each."""
+
+_IMPLEMENTATION_KEY = re.compile(r"_?(attn|experts)_implementation(_internal)?")
+_BuiltinImplementation = Literal["eager", "sdpa", "grouped_mm", "batched_mm"] | None
+
+_Size = Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
+_NumLayers = Annotated[int, Field(ge=1, le=_MAX_LAYERS)]
+
+
+@with_config(ConfigDict(extra="allow"))
+class _AnyConfig(TypedDict):
+    model_type: str
+    architectures: Annotated[list[str] | None, Field(default=None)]
+
+
+class _FamilyConfig(_AnyConfig, total=False):
+    """The keys that the built-in model families read. Transformers checks those of other models."""
+
+    n_layer: _NumLayers
+    num_layers: _NumLayers
+    num_hidden_layers: _NumLayers
+    num_decoder_layers: _NumLayers
+    d_ff: _Size
+    d_kv: _Size
+    d_model: _Size
+    hidden_size: _Size
+    intermediate_size: _Size
+    max_position_embeddings: _Size
+    n_embd: _Size
+    n_head: _Size
+    n_inner: _Size | None
+    n_positions: _Size
+    num_attention_heads: _Size
+    num_heads: _Size
+    num_key_value_heads: _Size | None
+    relative_attention_num_buckets: _Size
+    vocab_size: _Size
+    attn_pdrop: Annotated[float, Field(ge=0, le=1)]
+    tie_word_embeddings: bool
+
+
+def read_config(path: Path) -> Mapping[str, Any]:
+    """Read a configuration file. Raises `TaskError` unless it is a JSON object with a `model_type`."""
+    return validate_json(
+        _AnyConfig, read_text(path, "configuration", TaskError), repr(str(path)), _DESCRIPTION, TaskError
+    )
+
+
+def check_family_config(config: Mapping[str, Any], source: str) -> None:
+    """Raise `TaskError` if a value that a built-in model family reads has the wrong type or is out of range."""
+    validate_dataclass(_FamilyConfig, config, repr(source), _DESCRIPTION, TaskError)
+
+
+def load_transformers_config(path: Path) -> Any:
+    """Return the Transformers configuration in the file `path`, without network access.
+
+    Raises:
+        TaskError: If the file is invalid, or needs code or other files that it names.
+    """
+    import transformers
+
+    source, values = repr(str(path)), read_config(path)
+    if values["model_type"] not in transformers.CONFIG_MAPPING:
+        if "auto_map" in values:
+            raise TaskError(f"{source} names Python code of its own, which is not run\n  {_OWN_MODEL_HINT}")
+        raise TaskError(
+            f"{source}: model_type: expected a model of transformers {transformers.__version__}, "
+            f"got {values['model_type'][:40]!r}"
+        )
+    with tempfile.TemporaryDirectory() as folder, hub_offline():
+        Path(folder, "config.json").write_text(json.dumps(_sanitize(values, source)), encoding="utf-8")
+        try:
+            config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+            complete = config.to_dict()
+        except ConnectionError as error:
+            raise TaskError(f"{source} names another model, which is not downloaded\n  {_OWN_MODEL_HINT}") from error
+        except Exception as error:  # every configuration class has its own checks and exception types
+            raise TaskError(f"{source} is not a valid {_DESCRIPTION}: {' '.join(str(error).split())[:300]}") from error
+    _sanitize(complete, source)  # also check the nested configurations that Transformers derived
+    config.name_or_path = str(path.parent)
+    return config
+
+
+def _sanitize(value: Any, source: str, key: str = "") -> Any:
+    """Return a copy of `value` without references to code. Raises `TaskError` for those that cannot be left out."""
+    name = key.rpartition(".")[2]
+    if isinstance(value, list):
+        return [_sanitize(item, source, key) for item in value]
+    if _IMPLEMENTATION_KEY.fullmatch(name):
+        # These import packages or download kernels. The default, SDPA, is a fused attention kernel too.
+        if isinstance(value, str) and re.fullmatch(r"flash_attention_\d|flex_attention", value):
+            return None
+        return _check(_BuiltinImplementation, value, source, key)
+    if isinstance(value, Mapping):
+        return {
+            child: _sanitize(item, source, f"{key}.{child}".lstrip("."))
+            for child, item in value.items()
+            if child not in ("auto_map", "configuration_files", "__dict__")
+        }
+    if name == "model_type" and str(value).startswith("timm_"):
+        raise TaskError(f"{source}: {key}: timm would load the files and URLs that it names\n  {_OWN_MODEL_HINT}")
+    for pattern, limit in _MAX_COUNTS.items():
+        if type(value) is int and value > limit and re.fullmatch(pattern, name):
+            _check(Annotated[int, Field(le=limit)], value, source, key)
+    return value
+
+
+def _check(schema: Any, value: Any, source: str, key: str) -> Any:
+    return validate_dataclass(schema, value, source, _DESCRIPTION, TaskError, key=key)
+
+
+@contextmanager
+def hub_offline() -> Iterator[None]:
+    """Make all requests to the Hugging Face Hub fail inside the block, before a connection is opened."""
+    from huggingface_hub import constants
+
+    previous, constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE, True
+    try:
+        yield
+    finally:
+        constants.HF_HUB_OFFLINE = previous

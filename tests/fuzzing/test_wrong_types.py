@@ -1,0 +1,86 @@
+"""A wrong value in a file ends the command with exit code 2, and names the file, the key and what was expected."""
+
+import json
+import re
+import shutil
+from functools import reduce
+from operator import getitem
+from pathlib import Path
+
+import pytest
+
+from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR
+from tests.analysis.report.run_folders import write_validation
+from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_comparison
+
+EXPORT, RESUME = "export runs --to csv:tables", "compare --resume runs --jobs 1"
+PREDICT = "predict --workload model.py:small --ranks 1"
+PLAN = "plan --workload model.py:small --cluster ethernet-1g --ranks 2 --statistics runs"
+PROFILE, CONFIG = f"{PREDICT} --compute profile:v100.json", "predict --workload hf:qwen2.json"
+IMPORT = "calibrate --profile new.json --device t4 --trace trace.json"
+
+
+@pytest.fixture(autouse=True)
+def valid_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_comparison(tmp_path / "runs")
+    write_validation(tmp_path / "checked")
+    shutil.copy(BUILTIN_PROFILES_DIR / "v100.json", tmp_path)
+    Path("model.py").write_text(MODEL)
+    Path("qwen2.json").write_text(json.dumps(QWEN2))
+    Path("llama.json").write_text(json.dumps({**QWEN2, "model_type": "llama"}))
+    Path("trace.json").write_text(json.dumps({"traceEvents": [{"ph": "M"}, {"ph": "X", "ts": 0, "args": {}}]}))
+
+
+@pytest.mark.parametrize(
+    ("command", "file", "key", "value", "expected"),
+    [
+        ("report runs", f"runs/{RUN}/run.json", "summary.step_time", "0.5", "a number"),
+        ("report runs", f"runs/{RUN}/run.json", "restarts[0].time", None, "a number"),
+        ("report runs", f"runs/{RUN}/run.json", "files", {"/dev/zero": ""}, "'steps.jsonl'"),
+        ("report runs", "runs/compare.json", "[0].ranks", True, "an integer"),
+        ("report checked", "checked/validation.json", "sections.network.columns", "abc", "a list"),
+        (EXPORT, f"runs/{RUN}/run.json", "config", [], "an object"),
+        (EXPORT, f"runs/{RUN}/trace.json.gz", "traceEvents[3].pid", "0", "an integer"),
+        (RESUME, "runs/grid.json", "asked.ranks", 2, "a string"),
+        (RESUME, "runs/grid.json", "files", [], "an object"),
+        (RESUME, "runs/baselines.json", "local", "fast", "a number"),
+        (RESUME, "runs/compute.json", "entries[1].seconds", -1, "a number greater than or equal to 0"),
+        (PLAN, "runs/grid.json", "asked.target_loss", "9", "a number"),
+        (PROFILE, "v100.json", "queued", "no", "true or false"),
+        (PROFILE, "v100.json", "curves.product", [[2, 1], [1, 2]], "[bytes, seconds]"),
+        (IMPORT, "trace.json", "traceEvents[1].args.Input Dims", 3, "a list"),
+        ("predict --workload hf:llama.json", "llama.json", "tie_word_embeddings", "false", "true or false"),
+        (CONFIG, "qwen2.json", "hidden_size", "64", "int"),
+        (CONFIG, "qwen2.json", "num_hidden_layers", 2**31, "a number less than or equal to 1000"),
+    ],
+)
+def test_wrong_value_is_named(command, file, key, value, expected):
+    *parents, last = (int(part) if part.isdigit() else part for part in re.findall(r"[^.\[\]]+", key))
+
+    def edit(data):
+        reduce(getitem, parents, data)[last] = value
+        return data
+
+    edit_file(Path(file), edit)
+    code, output = call(command.split())
+    assert code == 2 and file in output and key in output and f"expected {expected}" in output, output
+
+
+def test_wrong_step_is_named_by_line_and_nothing_is_exported():
+    edit_file(Path("runs", RUN, "steps.jsonl"), lambda rows: [rows[0], {**rows[1], "loss": "low"}])
+    code, output = call(EXPORT.split())
+    assert code == 2 and re.search(r"steps.jsonl.*line 2.*loss: expected a number, got 'low'", output)
+    assert not Path("tables").exists()
+
+
+def test_wrong_value_in_plan_is_named():
+    Path("plan.toml").write_text('ranks = "4"\n[strategy]\nname = "synchronous"\n')
+    code, output = call(f"{PREDICT} --strategies plan.toml".split())
+    assert code == 2 and "'plan.toml' is not a valid plan: ranks: expected an integer" in output
+
+
+def test_unknown_key_in_profile_is_rejected():
+    edit_file(Path("v100.json"), lambda profile: {**profile, "queud": True})
+    code, output = call(PROFILE.split())
+    assert code == 2 and "queud: unknown key" in output

@@ -1,0 +1,66 @@
+"""A config.json causes no download, and nothing that it names is imported."""
+
+import json
+import socket
+
+import pytest
+
+from geartrain.common.errors import TaskError, UnknownNameError
+from geartrain.models.hf import hf_workload
+from tests.fuzzing.commands import QWEN2
+
+transformers = pytest.importorskip("transformers")
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Yield a function that traces a configuration, and fail the test if it uses the network or runs own.py."""
+    attempts = []
+
+    def refuse(*args, **kwargs):
+        attempts.append(args)
+        raise OSError("no network in this test")
+
+    def load(config):
+        (tmp_path / "config.json").write_text(json.dumps(config))
+        return hf_workload(str(tmp_path / "config.json"))
+
+    (tmp_path / "own.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(socket, "getaddrinfo", refuse)
+    monkeypatch.setattr(socket.socket, "connect", refuse)
+    yield load
+    assert not attempts and not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        ({**QWEN2, "attn_implementation": "kernels-community/anything"}, "attn_implementation: expected 'eager'"),
+        ({**QWEN2, "_attn_implementation_internal": {"": "a/b"}}, "_attn_implementation_internal"),
+        ({**QWEN2, "experts_implementation": "a/b"}, "experts_implementation"),
+        ({"model_type": "llava", "text_config": {**QWEN2, "attn_implementation": "a/b"}}, "text_config.attn_"),
+        ({"model_type": "dpt", "backbone": "somebody/model"}, "not downloaded"),
+        ({"model_type": "timm_wrapper", "architecture": "hf-hub:somebody/model"}, "timm would load"),
+        ({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}, "Python code of its own"),
+    ],
+)
+def test_references_to_code_and_other_models_are_rejected(load, config, message):
+    with pytest.raises(TaskError, match=message):
+        load(config)
+
+
+def test_known_model_uses_only_the_code_of_transformers(load):
+    references = {"auto_map": {"AutoModelForCausalLM": "own.Model"}, "attn_implementation": "flash_attention_2"}
+    assert load({**QWEN2, **references}).layers == load(QWEN2).layers
+
+
+def test_cached_model_is_found_by_name(load, tmp_path, monkeypatch):
+    repository, config = tmp_path / "models--somebody--tiny", transformers.AutoConfig.for_model(**QWEN2)
+    config.save_pretrained(repository / "snapshots" / ("a" * 40))
+    (repository / "refs").mkdir()
+    (repository / "refs" / "main").write_text("a" * 40)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    assert hf_workload("somebody/tiny").num_parameters == transformers.Qwen2ForCausalLM(config).num_parameters()
+    with pytest.raises(UnknownNameError, match="no cached configuration of transformers is called 'somebody/tony'"):
+        hf_workload("somebody/tony")
