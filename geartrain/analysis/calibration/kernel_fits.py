@@ -15,6 +15,8 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 
 HoldoutError = tuple[int, float, float]
@@ -66,7 +68,7 @@ def fit_matmul(matmuls: Sequence[MatmulTiming]) -> MatmulFit:
             for half in _HALF_RATE_SIZES:
                 candidate = [*halves[:dim], half, *halves[dim + 1 :]]
                 result = _fit_line(matmuls, candidate)
-                if result[0] < best[0]:
+                if result[0] < best[0] - 1e-12:  # ignore rounding noise
                     best, halves = result, candidate
         if best[0] == previous_error:
             break
@@ -76,19 +78,17 @@ def fit_matmul(matmuls: Sequence[MatmulTiming]) -> MatmulFit:
 
 def _fit_line(matmuls: Sequence[MatmulTiming], halves: Sequence[float]) -> tuple[float, float, float]:
     """Return (mean squared relative error, overhead, seconds per FLOP) for fixed h0, h1 and h2."""
-    rows = []
-    for matmul in matmuls:
-        slowdown = (1 + halves[0] / matmul.m) * (1 + halves[1] / matmul.n) * (1 + halves[2] / matmul.k)
-        rows.append((1 / matmul.seconds, 2 * matmul.m * matmul.n * matmul.k * matmul.count * slowdown / matmul.seconds))
-    # Least squares of overhead * u + per_flop * v = 1, both of them not negative.
-    uu, uv, vv = (sum(a[i] * a[j] for a in rows) for i, j in ((0, 0), (0, 1), (1, 1)))
-    u, v = sum(a[0] for a in rows), sum(a[1] for a in rows)
-    determinant = uu * vv - uv * uv
-    overhead = (u * vv - v * uv) / determinant if determinant > 1e-12 * uu * vv else 0.0
-    overhead = max(overhead, 0.0)
-    per_flop = max((v - overhead * uv) / vv, 1e-18)
-    error = sum((overhead * a + per_flop * b - 1) ** 2 for a, b in rows) / len(rows)
-    return error, overhead, per_flop
+    from scipy.optimize import nnls  # slow to import
+
+    m, n, k, count, seconds = np.array([(t.m, t.n, t.k, t.count, t.seconds) for t in matmuls], dtype=float).T
+    flop = 2 * count * (m + halves[0]) * (n + halves[1]) * (k + halves[2])
+    design = np.column_stack([1 / seconds, flop / seconds])
+    scale = np.linalg.norm(design, axis=0)  # the columns differ by many orders of magnitude
+    if np.ptp(flop) <= 1e-6 * flop.max():  # one size cannot separate the overhead from the rate
+        design[:, 0] = 0
+    solution, residual = nnls(design / scale, np.ones(len(matmuls)))
+    overhead, per_flop = map(float, solution / scale)
+    return float(residual) ** 2 / len(matmuls), overhead, max(per_flop, 1e-18)
 
 
 def holdout_error(pairs: Iterable[tuple[float, float]]) -> HoldoutError:

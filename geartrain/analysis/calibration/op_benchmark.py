@@ -9,11 +9,9 @@ Distances are capped at twice the last-level cache. Row indices are drawn unifor
 
 from __future__ import annotations
 
-import datetime
 import math
 import mmap
 import os
-import platform
 import resource
 import statistics
 import time
@@ -25,6 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.analysis.calibration.op_recorder import host_timing_table
 from geartrain.analysis.calibration.op_timing import use_num_threads
 from geartrain.analysis.calibration.quiet_host import QuietHost
 from geartrain.analysis.calibration.recording import (
@@ -114,9 +113,7 @@ def measure_operations(
             op_costs[call.cost.key] = call.cost
             samples.setdefault(call.cost.key, []).extend([statistics.median(durations) + faults * fault] * times)
     skipped_note = f"; could not be run by themselves: {', '.join(sorted(failed))}" if failed else ""
-    return TimingTable(
-        host=f"{platform.node()} ({platform.machine()}), torch {torch.__version__}",
-        date=datetime.date.today().isoformat(),
+    return host_timing_table(
         num_threads=num_threads,
         description=f"single operations, each alone, median of {repeats}{skipped_note}",
         entries={

@@ -2,46 +2,24 @@
 
 from __future__ import annotations
 
-import datetime
-import platform
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 from torch import nn
 
+from geartrain.analysis.calibration.op_recorder import ExecutedOp, OpRecorder, host_timing_table
 from geartrain.common.errors import TaskError
-from geartrain.common.torch_compat import DispatchMode
 from geartrain.models.tracing.meta_device import check_models_fit
-from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.capture.op_cost import ZERO_COST
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 
 _WARMUP_STEPS = 2  # not timed: they fault in memory, select kernels and create optimizer state
-
-
-class _OpTimer(DispatchMode):
-    """Times every operation, below autograd."""
-
-    def __init__(self, costs: OpCostCache) -> None:
-        super().__init__()
-        self.times: list[tuple[OpCost, float]] = []
-        self._costs = costs
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        begin = time.perf_counter()
-        out = func(*args, **kwargs)
-        seconds = time.perf_counter() - begin
-        cost = self._costs(func, args, kwargs, out)
-        if cost is not ZERO_COST:
-            self.times.append((cost, seconds))
-        return out
 
 
 @contextmanager
@@ -82,7 +60,7 @@ def measure_table(
     """
     if repeats < 1 or not batch_sizes:
         raise TaskError(f"give at least one batch size and one repeat, not {list(batch_sizes)} and {repeats}")
-    check_models_fit(task, 1, "take a smaller model, or another price than 'measured'")
+    check_models_fit(task, 1, "take a smaller model, or another compute model than 'measured'")
     entries: dict[OpSignature, TimingEntry] = {}
     with use_num_threads(1):
         for batch in batch_sizes:
@@ -90,9 +68,7 @@ def measure_table(
             # Earlier entries win, so an operation that does not depend on the batch size keeps its time.
             entries = {**_measure(task, batch, repeats), **entries}
     sizes = ", ".join(str(batch) for batch in batch_sizes)
-    return TimingTable(
-        host=f"{platform.node()} ({platform.machine()}), torch {torch.__version__}",
-        date=datetime.date.today().isoformat(),
+    return host_timing_table(
         num_threads=1,
         description=f"steps of {task.name} at {sizes} samples, median of {repeats}",
         entries=entries,
@@ -110,13 +86,18 @@ def _measure(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEn
     for _ in range(_WARMUP_STEPS):
         step()
     step_time = statistics.median(_time_step(step) for _ in range(repeats))
-    timer = _OpTimer(OpCostCache())
-    with timer:
+    times: list[tuple[OpCost, float]] = []
+
+    def keep_time(op: ExecutedOp) -> None:
+        if op.cost is not ZERO_COST:
+            times.append((op.cost, op.seconds))
+
+    with OpRecorder(keep_time):
         step()
-        timer.times.clear()
+        times.clear()
         for _ in range(repeats):
             step()
-    return _build_entries(timer.times, step_time, repeats)
+    return _build_entries(times, step_time, repeats)
 
 
 def _train_step(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> None:

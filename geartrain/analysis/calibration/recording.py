@@ -21,10 +21,11 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from geartrain.common.torch_compat import DispatchMode, in_backward
+from geartrain.analysis.calibration.op_recorder import ExecutedOp, OpRecorder
+from geartrain.common.torch_compat import in_backward
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.capture.accounting import is_charging_paused
-from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.capture.op_cost import ZERO_COST
 from geartrain.perf.cluster.load import local_cluster
 from geartrain.perf.compute.compute import OpCost
 from geartrain.training.core.context import Context
@@ -155,28 +156,27 @@ def _storage_id(tensor: Tensor) -> int:
     return int(tensor.untyped_storage()._cdata)
 
 
-class _OpRecorder(DispatchMode):
-    """Dispatch mode that records every operation."""
+class _StepLog:
+    """Collects the operators that an `OpRecorder` reports, with their reuse distances."""
 
     def __init__(self) -> None:
-        super().__init__()
         self.calls: list[RecordedOp] = []
-        self._costs, self._memory = OpCostCache(), _ReuseTracker()
+        self._memory = _ReuseTracker()
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        shapes = map_instances((args, kwargs), Tensor, self._describe_tensor)
-        out = func(*args, **kwargs)
-        inputs = list(iter_tensors((args, kwargs)))
-        outputs = [tensor for tensor in iter_tensors(out) if not any(tensor is other for other in inputs)]
-        if all(tensor.layout is torch.strided for tensor in (*inputs, *outputs)):
-            self._memory.register_storages(inputs)
-            cost = self._costs(func, args, kwargs, out)
-            if cost is ZERO_COST or is_charging_paused():
-                self._memory.register_storages(outputs)
-            else:
-                self._record(RecordedOp(func, shapes[0], shapes[1], cost, 0.0), inputs, outputs)
-        return out
+    def describe_inputs(self, inputs: Any) -> Any:
+        return map_instances(inputs, Tensor, self._describe_tensor)
+
+    def add(self, op: ExecutedOp) -> None:
+        inputs = list(iter_tensors(op.inputs))
+        outputs = [tensor for tensor in iter_tensors(op.output) if not any(tensor is other for other in inputs)]
+        if any(tensor.layout is not torch.strided for tensor in (*inputs, *outputs)):
+            return
+        self._memory.register_storages(inputs)
+        if op.cost is ZERO_COST or is_charging_paused():
+            self._memory.register_storages(outputs)
+        else:
+            args, kwargs = op.input_snapshot
+            self._record(RecordedOp(op.func, args, kwargs, op.cost, 0.0), inputs, outputs)
 
     def _record(self, call: RecordedOp, inputs: list[Tensor], outputs: list[Tensor]) -> None:
         memory = self._memory
@@ -223,17 +223,17 @@ class _RecordingProgram:
         if ctx.rank != 0:
             self.training(ctx)
             return None
-        recorder, begin, mark = _OpRecorder(), 0, ctx.mark_step
+        log, begin, mark = _StepLog(), 0, ctx.mark_step
 
         def recording_mark_step(step: int, phase: Literal["begin", "end"], **values: Any) -> None:
             nonlocal begin
-            begin = len(recorder.calls) if phase == "begin" else begin
+            begin = len(log.calls) if phase == "begin" else begin
             mark(step, phase, **values)
 
         ctx.mark_step = recording_mark_step  # type: ignore[method-assign]
-        with recorder:
+        with OpRecorder(log.add, log.describe_inputs):
             self.training(ctx)
-        return RecordedStep(recorder.calls[:begin], _label_update_phase(recorder.calls[begin:]))
+        return RecordedStep(log.calls[:begin], _label_update_phase(log.calls[begin:]))
 
 
 def _label_update_phase(calls: list[RecordedOp]) -> list[RecordedOp]:

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from geartrain.analysis.studies.fitting import find_root
 from geartrain.common.errors import ConfigurationError
 
 
@@ -39,11 +40,8 @@ def speedup(workers: int, max_workers: int = 20, reached: float = 11.42) -> floa
         raise ConfigurationError(
             f"a speed-up of {reached!r} with {max_workers} workers is none; give one from 1 to {max_workers}"
         )
-    low, high = 0.0, 1.0
-    while high - low > 1e-12:  # the speedup decreases with the service time
-        middle = (low + high) / 2
-        low, high = (middle, high) if _speedup(max_workers, middle) > reached else (low, middle)
-    return _speedup(workers, (low + high) / 2)
+    service = find_root(lambda service: _speedup(max_workers, service) - reached, 0.0, 1.0, "service time")
+    return _speedup(workers, service)
 
 
 def _speedup(workers: int, service: float) -> float:

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 
+from geartrain.analysis.studies.fitting import find_root
 from geartrain.common.errors import UnknownNameError
 from geartrain.perf.compute.compute import KernelLaunch
 from geartrain.perf.compute.embedding_lookup import lookup_seconds
@@ -197,11 +198,7 @@ def _error(model: str, chip: str, samples: int, host: float) -> float:
 
 @lru_cache
 def _fit_host_overhead(model: str, chip: str, samples: int, error: float) -> float:
-    low, high = 0.0, 1e-3
-    for _ in range(50):
-        middle = (low + high) / 2
-        low, high = (middle, high) if _error(model, chip, samples, middle) > error else (low, middle)
-    return (low + high) / 2
+    return find_root(lambda host: _error(model, chip, samples, host) - error, 0.0, 1e-3, "host overhead")
 
 
 # Table sharding

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 
+from geartrain.analysis.studies.fitting import find_root
 from geartrain.common.errors import UnknownNameError
 from geartrain.models import get_workload
 from geartrain.perf.cluster.device import Device
@@ -65,13 +66,14 @@ def fit_roofline() -> tuple[float, float]:
     overhead.
     """
     (small, first), (large, second) = sorted(_MEASURED_STEP_TIMES.items())
-    low, high = 0.05, 1.0
-    for _ in range(30):
-        middle = (low + high) / 2
-        difference = _reference_step_time(large, middle, 0.0) - _reference_step_time(small, middle, 0.0)
-        low, high = (middle, high) if difference > second - first else (low, middle)
-    launches = _reference_step_time(small, low, 1.0) - _reference_step_time(small, low, 0.0)
-    return low, (first - _reference_step_time(small, low, 0.0)) / launches
+
+    def residual(efficiency: float) -> float:
+        difference = _reference_step_time(large, efficiency, 0.0) - _reference_step_time(small, efficiency, 0.0)
+        return difference - (second - first)
+
+    efficiency = find_root(residual, 0.05, 1.0, "efficiency")
+    launches = _reference_step_time(small, efficiency, 1.0) - _reference_step_time(small, efficiency, 0.0)
+    return efficiency, (first - _reference_step_time(small, efficiency, 0.0)) / launches
 
 
 def _reference_step_time(batch: int, efficiency: float, launch: float) -> float:

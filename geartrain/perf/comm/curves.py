@@ -16,6 +16,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+import numpy as np
+
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveKind, CollectiveTime, bus_factor
 
@@ -90,7 +92,7 @@ def _fit_sigmoid(points: Sequence[tuple[float, float]]) -> tuple[float, float, f
         for step in range(-8, 25):
             middle = low + (high - low + 1) * step / 16
             sigmoids = [1 / (1 + math.exp(-steepness * (x - middle))) for x, _ in points]
-            height, intercept = _fit_line(sigmoids, [y for _, y in points])
+            height = _fit_slope(sigmoids, [y for _, y in points])
             height = min(max(height, 0.0), 4 * _MAX_SLOPE / steepness)
             intercept = sum(y - height * g for g, (_, y) in zip(sigmoids, points, strict=True)) / len(points)
             error = sum((height * g + intercept - y) ** 2 for g, (_, y) in zip(sigmoids, points, strict=True))
@@ -100,9 +102,7 @@ def _fit_sigmoid(points: Sequence[tuple[float, float]]) -> tuple[float, float, f
     return best[1]
 
 
-def _fit_line(xs: Sequence[float], ys: Sequence[float]) -> tuple[float, float]:
-    """Return the least-squares slope and intercept. A single point gives slope zero."""
-    mean_x, mean_y = sum(xs) / len(xs), sum(ys) / len(ys)
-    spread = sum((x - mean_x) ** 2 for x in xs)
-    slope = sum((x - mean_x) * (y - mean_y) for x, y in zip(xs, ys, strict=True)) / spread if spread else 0.0
-    return slope, mean_y - slope * mean_x
+def _fit_slope(xs: Sequence[float], ys: Sequence[float]) -> float:
+    """Return the slope of the least-squares line. A single point gives zero."""
+    centered_x, centered_y = np.subtract(xs, np.mean(xs)), np.subtract(ys, np.mean(ys))
+    return float(np.linalg.lstsq(centered_x[:, None], centered_y, rcond=None)[0][0])
