@@ -47,9 +47,15 @@ from .strategies.local.kaldi_ng_sgd.natural_gradient import NaturalGradient as N
 from .strategies.local.local_sgd import LocalSGD as LocalSGD
 from .strategies.model_parallel.fsdp import FSDP as FSDP
 from .strategies.model_parallel.gear import Gear as Gear
+from .strategies.model_parallel.hsdp import HSDP as HSDP
+from .strategies.model_parallel.megatron import Megatron as Megatron
+from .strategies.model_parallel.parallel import Parallel as Parallel
 from .strategies.model_parallel.pipeline import Pipeline as Pipeline
 from .strategies.model_parallel.spp import SPP as SPP
 from .strategies.model_parallel.tensor_parallel import TensorParallel as TensorParallel
+from .strategies.model_parallel.zero import ZeRO1 as ZeRO1
+from .strategies.model_parallel.zero import ZeRO2 as ZeRO2
+from .strategies.model_parallel.zero import ZeRO3 as ZeRO3
 from .strategies.servers.apam import APAM as APAM
 from .strategies.servers.async_sgd import AsyncSGD as AsyncSGD
 from .strategies.servers.dpsgd_hybrid import DPSGDHybrid as DPSGDHybrid

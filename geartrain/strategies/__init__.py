@@ -26,7 +26,7 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parse import build_strategy, split_name_and_options, split_strategy_list
 
-__all__ = ["PREDICTION_ONLY", "STRATEGY_REGISTRY", "StrategyEntry", "load_entry", "from_table", "parse", "parse_list"]
+__all__ = ["STRATEGY_REGISTRY", "StrategyEntry", "load_entry", "from_table", "parse", "parse_list"]
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,11 @@ class StrategyEntry:
 
 
 def load_entry(module_name: str, summary: str) -> StrategyEntry:
-    """Import a submodule and return a registry entry for the strategy class that it defines."""
+    """Import a submodule and return a registry entry for the strategy class that it defines, or for `module:Class`."""
+    module_name, _, class_name = module_name.partition(":")
     module = import_module(f"{__name__}.{module_name}")
+    if class_name:
+        return StrategyEntry(getattr(module, class_name), summary)
     classes = (member for member in vars(module).values() if isinstance(member, type) and issubclass(member, Strategy))
     return StrategyEntry(
         next(
@@ -66,6 +69,12 @@ _SUMMARIES = {
     "model_parallel.pipeline": (
         "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)"
     ),
+    "model_parallel.hsdp": "hybrid sharding: fsdp within each node, replicas across nodes",
+    "model_parallel.zero:ZeRO1": "data parallel with sharded optimizer state",
+    "model_parallel.zero:ZeRO2": "data parallel with sharded gradients and optimizer state",
+    "model_parallel.zero:ZeRO3": "data parallel with sharded parameters, gradients and optimizer state (fsdp)",
+    "model_parallel.megatron": "Megatron-LM's layout: tensor, sequence and pipeline parallel with a sharded optimizer",
+    "model_parallel.parallel": "any combination of data, sharded, tensor, pipeline, context and expert parallelism",
     "servers.parameter_server": "workers push gradients to servers and pull parameters",
     "servers.pbox": "parameter servers in each rack: workers push to those of their rack, racks exchange only sums",
     "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
@@ -124,19 +133,12 @@ STRATEGY_REGISTRY = PluginRegistry(
 )
 """All runnable strategies by name, including those of installed plugins."""
 
-PREDICTION_ONLY: Mapping[str, StrategyEntry] = {
-    "megatron": load_entry(
-        "model_parallel.megatron", "a step of Megatron-LM: tensor, pipeline and data parallel; predicted, not run here"
-    )
-}
-"""External frameworks that `geartrain predict` and `sweep` can model but geartrain cannot run."""
-
 
 def __getattr__(name: str) -> Any:
     """Look up a strategy class, so that `from geartrain.strategies import DiLoCo` works."""
     if name == "DDP":
         return _lookup_class("ddp")
-    for entry in (*STRATEGY_REGISTRY.builtin.values(), *PREDICTION_ONLY.values()):
+    for entry in STRATEGY_REGISTRY.builtin.values():
         if entry.kind.__name__ == name:
             return entry.kind
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -216,7 +218,7 @@ def _from_file(path: Path, options: Mapping[str, str]) -> Strategy:
 
 
 def _lookup_class(name: str) -> type[Strategy]:
-    known = {**STRATEGY_REGISTRY, **PREDICTION_ONLY, "ddp": STRATEGY_REGISTRY["synchronous"]}
+    known = {**STRATEGY_REGISTRY, "ddp": STRATEGY_REGISTRY["synchronous"]}
     if name not in known:
         raise UnknownNameError("strategy", name, known)
     return known[name].kind
@@ -225,7 +227,7 @@ def _lookup_class(name: str) -> type[Strategy]:
 def _load_user_strategy(path: Path, text: str) -> Strategy:
     class_name, options = split_name_and_options(text)
     strategy_class = load_user_class(path, class_name, Strategy, "strategy", StrategyError)
-    if strategy_class.name in (*STRATEGY_REGISTRY, *PREDICTION_ONLY, "ddp"):
+    if strategy_class.name in (*STRATEGY_REGISTRY, "ddp"):
         raise StrategyError(
             f"{class_name} of {str(path)!r} is called {strategy_class.name!r}, as one of geartrain's own; rename it"
         )

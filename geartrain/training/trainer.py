@@ -268,10 +268,14 @@ class _WorkerLoop:
             write_final_weights(self._ctx, self._worker, trainer.weights_folder)
         if not trainer.evaluate:
             return {}
-        self._worker.gather_full_model()
+        self._worker.prepare_evaluation()
         if self._is_lowest_live_rank() and not self._ctx.meta:
-            return evaluate_metrics(trainer.task, self._worker.model)
+            return self._compute_metrics()
         return {}
+
+    def _compute_metrics(self) -> dict[str, float]:
+        with uncharged(), self._worker.evaluation_model() as model:
+            return evaluate_metrics(self._trainer.task, model)
 
     def _now(self) -> float:
         return self._ctx.clock.now() - self._paused_seconds
@@ -334,7 +338,7 @@ class _WorkerLoop:
         if not ctx.control_plane.has_virtual_clock:
             self._worker.pause()
         self._worker.apply_pending_updates()
-        self._worker.gather_full_model()
+        self._worker.prepare_evaluation()
         while (
             not ctx.control_plane.has_virtual_clock
             and monitor.last_evaluated_step < step
@@ -342,7 +346,7 @@ class _WorkerLoop:
         ):
             monitor.process_entries(control_log.wait())  # also reports if the evaluating worker is lost
         if self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
-            metrics = evaluate_metrics(self._trainer.task, self._worker.model)
+            metrics = self._compute_metrics()
             timestamp = self._now() if targets.charge_evaluation else end
             control_log.post(metric_entry(step, self._meets_target(metrics, targets.metric), timestamp, metrics))
         if not targets.charge_evaluation:

@@ -14,7 +14,7 @@ Row = dict[str, str]
 def strategy_rows() -> list[Row]:
     """Return one row per strategy, with its effect on training and its behavior when a worker is lost."""
     from geartrain.cli.commands.show_strategy import ON_LOST_WORKER
-    from geartrain.strategies import PREDICTION_ONLY, STRATEGY_REGISTRY
+    from geartrain.strategies import STRATEGY_REGISTRY
 
     return [
         {
@@ -22,7 +22,7 @@ def strategy_rows() -> list[Row]:
             "effect": entry.kind.effect,
             "lost worker": ON_LOST_WORKER[entry.kind.on_lost_worker],
         }
-        for name, entry in sorted({**STRATEGY_REGISTRY, **PREDICTION_ONLY}.items())
+        for name, entry in sorted(STRATEGY_REGISTRY.items())
     ]
 
 

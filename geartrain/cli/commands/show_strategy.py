@@ -9,7 +9,7 @@ from dataclasses import fields
 from typing import Any
 
 from geartrain.cli.output import print_json, stdout_console
-from geartrain.strategies import PREDICTION_ONLY, STRATEGY_REGISTRY, parse
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Equivalence, Strategy
 from geartrain.training.core.strategy_format import format_options
 
@@ -27,6 +27,7 @@ REQUIREMENT_DESCRIPTIONS = {
     "data_dependent": "what is sent depends on gradient values: trains only, no simulation of timing alone",
     "attachable": "works in your own training loop (`geartrain.attach`)",
     "closure": "your loop has to call `optimizer.step(closure)`",
+    "whole_model": "it cannot run across the replicas of a sharded model",
     "sequential_model": "the model has to consist of blocks, one after another",
     "modules": "needs the model's modules: no simulation of timing alone",
     "timing_dependent": "measures times while it runs and adapts to them",
@@ -85,7 +86,7 @@ def describe_strategy(strategy: Strategy) -> dict[str, Any]:
     options = {
         name: {"value": value, "meaning": option_docs.get(name, "")} for name, value in format_options(strategy).items()
     }
-    registry = {**STRATEGY_REGISTRY, **PREDICTION_ONLY}
+    registry = STRATEGY_REGISTRY
     requirements = [field.name for field in fields(strategy.requirements) if getattr(strategy.requirements, field.name)]
     return {
         "strategy": str(strategy),

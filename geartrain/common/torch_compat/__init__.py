@@ -6,6 +6,7 @@ If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fa
 * `worlds`: per-rank process group tables for simulated ranks, and groups outside the user's default world.
 * `operations`: autograd engine internals, dispatch modes, flash attention on meta tensors, DTensor and FSDP state.
 * `compiler`: hooks into `torch.compile`.
+* `sharding`: module calls, operator schemas and FSDP units.
 """
 
 from torch._C._distributed_c10d import Store as Store

@@ -2,34 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Literal
-
-import torch
+from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.graph.fsdp import fsdp_cost
-from geartrain.distributed.parallel.layout import FSDPLayout
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
-from geartrain.perf.step_cost import Cost
-from geartrain.perf.workload.spec import Workload
+from geartrain.perf.layout import FloatDtype
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.core.context import Context
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.options import Count
-from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Roles, SearchSpace, Strategy
-from geartrain.training.core.worker import Worker
-from geartrain.training.task.definition import Task
-
-CommDtype = Literal["own", "bf16", "fp16"]
-
-_COMM_DTYPES: Mapping[CommDtype, torch.dtype | None] = {"own": None, "bf16": torch.bfloat16, "fp16": torch.float16}
+from geartrain.training.core.strategy import Equivalence, Paper, SearchSpace
 
 
 @dataclass(frozen=True, kw_only=True)
-class FSDP(Strategy):
+class FSDP(ParallelPreset):
     """Shards parameters, gradients and optimizer state; a block is unsharded only while it runs.
 
         forward     for each block: all-gather it, compute, reshard             the next block is prefetched
@@ -47,27 +34,27 @@ class FSDP(Strategy):
         reshard_after_forward: free a block after its forward and all-gather it again in backward; otherwise all blocks
             stay unsharded until backward, which saves a third of the traffic.
         prefetch: number of blocks that are all-gathered ahead, 1 or more.
-        comm_dtype: dtype used for communication; "own": the model's. Storage and compute dtypes do not change.
+        param_dtype: dtype in which parameters are gathered and used; none: their own.
+        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
         tp: tensor-parallel degree, as in `tensor_parallel`; FSDP further shards each TP shard. 1: off.
         num_microbatches: number of gradient accumulation steps; saves memory. Each one all-gathers the blocks and
             reduce-scatters the gradients.
         cpu_offload: keep the shards of parameters, gradients and optimizer state in host memory and step the optimizer
             on the CPU, with PyTorch's `CPUOffloadPolicy`. It has no effect when training on CPUs.
+        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step, for M bytes of parameters sharded across S workers: 2 M (S - 1)/S for all-gathers, M (S
     - 1)/S for reduce-scatters, and 2 M/S (C - 1)/C between C replicas. Mixed-precision workloads gather two bytes per
     element, their compute dtype. Memory for model state: (parameters + gradients + optimizer)/S, plus the unsharded
     blocks.
 
-        cycle = the event loop of `geartrain.distributed.parallel.graph.fsdp` over the blocks + update/S
+        cycle = the schedule of the step graph; see `geartrain.perf.graph`
 
     With `cpu_offload`, the device holds only unsharded blocks and activations. Each all-gather starts with a copy from
     the host, and each reduce-scatter ends with a copy to it. The cost model treats these copies as blocking, while
     PyTorch partly hides them.
 
-    Use it if the model and optimizer state do not fit on one device. If they do, `synchronous` sends a third less. Do
-    not use it if a block's forward reads another block's parameters, or if the model is called through methods other
-    than forward.
+    Use it if the model and optimizer state do not fit on one device. If they do, `synchronous` sends a third less.
 
     Example:
         >>> str(FSDP(dp_shard=8))
@@ -85,10 +72,6 @@ class FSDP(Strategy):
         venue="arXiv 2304.11277",
         section="sections 3 and 4",
     )
-    on_resize: ClassVar[OnResize] = "parts"
-    attach_unsupported_reason: ClassVar[str] = (
-        "it shards the model before training; a loop has its own model, for PyTorch's `fully_shard`"
-    )
     search_space: ClassVar[SearchSpace] = {
         "tp": ("4", "8"),
         "dp_shard": ("4", "8", "16", "32"),
@@ -99,7 +82,8 @@ class FSDP(Strategy):
     dp_shard: int = 0
     reshard_after_forward: bool = True
     prefetch: Count = 1
-    comm_dtype: CommDtype = "own"
+    param_dtype: FloatDtype | None = None
+    reduce_dtype: FloatDtype | None = None
     tp: Count = 1
     num_microbatches: Count = 1
     cpu_offload: bool = False
@@ -108,53 +92,16 @@ class FSDP(Strategy):
         super().__post_init__()
         if self.dp_shard == 1:
             raise StrategyError(
-                "fsdp: dp_shard=1 shares nothing, and every worker has the whole model; use synchronous"
+                f"{self.name}: dp_shard=1 shares nothing, and every worker has the whole model; use synchronous"
             )
 
-    def roles(self, num_workers: int) -> Roles:
-        if num_workers == 1:
-            return Roles()
-        if num_workers == self.tp:
+    def parallel_options(self, num_workers: int) -> dict[str, Any]:
+        if 1 < num_workers == self.tp:
             raise StrategyError(
-                f"fsdp: with tp={self.tp} each of {num_workers} workers has a part of its own, so nothing is "
-                "left to shard; use tensor_parallel, or more workers"
+                f"{self.name}: tp={self.tp} takes all {num_workers} workers, so nothing is left to shard; "
+                "use tensor_parallel, or more workers"
             )
-        if num_workers % (max(self.dp_shard, 1) * self.tp):
-            tp_text = f" and tp={self.tp}" if self.tp > 1 else ""
-            raise StrategyError(
-                f"fsdp: {num_workers} workers make no whole copies of "
-                f"the model with dp_shard={self.dp_shard}{tp_text}; "
-                "give a divisor of their number, or dp_shard=0 for all"
-            )
-        return Roles()
-
-    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        tp = min(self.tp, num_workers)
-        return rank // tp, num_workers // tp
-
-    def _layout(self, num_workers: int) -> FSDPLayout:
-        self.roles(num_workers)
-        return FSDPLayout(
-            dp_shard=self.dp_shard or num_workers // self.tp,
-            reshard=self.reshard_after_forward,
-            prefetch=self.prefetch,
-            comm_dtype=_COMM_DTYPES[self.comm_dtype],
-            tp=self.tp,
-            cpu_offload=self.cpu_offload,
-            num_microbatches=self.num_microbatches,
-        )
-
-    def bind(self, ctx: Context, task: Task) -> Worker:
-        if ctx.num_workers == 1 and not self.cpu_offload:
-            return Single(num_microbatches=self.num_microbatches).bind(ctx, task)
-        # Import lazily: PyTorch's FSDP takes a second to load, and predictions do not need it.
-        if ctx.meta:
-            from geartrain.distributed.parallel.replay.fsdp import ShardedShapes
-
-            return ShardedShapes(ctx, task, self._layout(ctx.num_workers))
-        from geartrain.distributed.parallel.apply.fsdp import FSDPWorker
-
-        return FSDPWorker(ctx, task, self._layout(ctx.num_workers))
+        return {}
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (
@@ -164,10 +111,3 @@ class FSDP(Strategy):
             Equivalence(FSDP(cpu_offload=True), "equals", FSDP()),
             Equivalence(FSDP(num_microbatches=2), "close", FSDP()),
         )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
-    ) -> Cost:
-        if placement.num_workers == 1 and not self.cpu_offload:
-            return Single(num_microbatches=self.num_microbatches).cost(workload, placement, batch, compute_model)
-        return fsdp_cost(workload, placement, batch, compute_model, self._layout(placement.num_workers))

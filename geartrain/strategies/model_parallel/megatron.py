@@ -1,43 +1,47 @@
-"""Cost model of Megatron-LM's 3D parallelism. It is only predicted; geartrain does not run it."""
+"""The layout of Megatron-LM: tensor, sequence, pipeline and data parallelism with a distributed optimizer."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar, NoReturn
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.graph.megatron import MegatronLayout, megatron_cost
-from geartrain.distributed.parallel.graph.megatron_kernels import Share
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
-from geartrain.perf.step_cost import Cost
-from geartrain.perf.workload.decoder import DecoderDims, infer_decoder_dims
 from geartrain.perf.workload.spec import Workload
-from geartrain.training.core.context import Context
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.options import Count
-from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.task.definition import Task
+from geartrain.training.core.strategy import Equivalence, Paper
 
 
 @dataclass(frozen=True, kw_only=True)
-class Megatron(Strategy):
-    """A step of Megatron-LM with Transformer Engine, sequence parallelism and the distributed optimizer.
+class Megatron(ParallelPreset):
+    """Combines tensor, sequence and pipeline parallelism with a sharded optimizer, as Megatron-LM does.
 
         pp    blocks of the model on different devices, micro-batches in 1F1B order
         tp    ranks that shard each linear layer, the embedding and the LM head
         dp    replicas on the remaining devices; they shard the optimizer state
+
+    Differs from the paper: it trains with eager PyTorch kernels, in the task's precision. Predictions for `bf16_mixed`
+    workloads assume the fused kernels of Megatron-LM and Transformer Engine.
 
     Args:
         tp: Megatron-LM's `--tensor-model-parallel-size`.
         pp: its `--pipeline-model-parallel-size`.
         microbatch_size: its `--micro-batch-size`, in samples; the number of micro-batches follows from the global
             batch.
+        num_microbatches: replaces the number that follows from `microbatch_size`.
+        split_points: first module of each stage but the first, joined by +; none: balance the layers.
+        sequence_parallel: its `--sequence-parallel`.
+        vocab_parallel: shard the embedding, the LM head and the loss over `tp`.
+        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and block: 10 collectives on the hidden states for each micro-batch, and finally 6 bytes per
     parameter between DP replicas. Memory: 6 + 12 / dp bytes per parameter.
 
-    Use it to see what such a run would take, for transformers like Llama in bf16 with gradients in fp32. To train here,
-    use `tensor_parallel`, `pipeline` or `fsdp`.
+    Use it for large transformers on nodes with fast links inside, or to see what a Megatron-LM run would take.
 
     Example:
         >>> str(Megatron(tp=8))
@@ -53,74 +57,38 @@ class Megatron(Strategy):
         year=2021,
         venue="arXiv 2104.04473",
     )
-    is_runnable: ClassVar[bool] = False
-    attach_unsupported_reason: ClassVar[str] = (
-        "it stands for the program Megatron-LM, of which steps are predicted and not run here"
-    )
 
     tp: Count = 1
     pp: Count = 1
     microbatch_size: Count = 1
+    num_microbatches: Count | None = None
+    split_points: str | None = None
+    sequence_parallel: bool = True
+    vocab_parallel: bool = True
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
+    def parallel_options(self, num_workers: int) -> dict[str, Any]:
+        return {
+            "dp_shard": 0,
+            "param_shard": "off",
+            "grad_shard": "off",
+            "sequence_parallel": self.sequence_parallel and self.tp > 1,
+            "vocab_parallel": self.vocab_parallel and self.tp > 1,
+            "framework": "megatron",
+        }
 
-    def roles(self, num_workers: int) -> Roles:
-        if num_workers % (self.tp * self.pp):
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Megatron:
+        workers = placement.num_workers
+        per_pass = self.data_shard(0, workers)[1] * self.microbatch_size
+        if batch % per_pass and not self.num_microbatches:
             raise StrategyError(
-                f"megatron: {num_workers} workers make no whole copies of tp={self.tp} x pp={self.pp} "
-                "devices; give numbers whose product divides the workers"
+                f"megatron: a global batch of {batch} makes no whole micro-batches of {self.microbatch_size} sample(s) "
+                f"on each data-parallel rank; give a multiple of {per_pass}"
             )
-        return Roles()
+        resolved = replace(self, num_microbatches=self.num_microbatches or batch // per_pass)
+        points = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model).split_points
+        return replace(resolved, split_points=str(points) if points else None)
 
-    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        self.roles(num_workers)
-        num_replicas = num_workers // (self.tp * self.pp)
-        return rank // self.tp % num_replicas, num_replicas
-
-    def bind(self, ctx: Context, task: Task) -> NoReturn:
-        raise StrategyError(
-            "megatron stands for the program Megatron-LM: `geartrain predict` says what a step of it takes, but it is "
-            "neither run nor simulated here.\n  use tensor_parallel, pipeline or fsdp, or leave --simulate out"
-        )
-
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
-    ) -> Cost:
-        self.roles(placement.num_workers)
-        _check_precision(workload)
-        architecture = infer_decoder_dims(workload)
-        self._check_divisibility(architecture)
-        num_replicas = placement.num_workers // (self.tp * self.pp)
-        if batch % (num_replicas * self.microbatch_size):
-            raise StrategyError(
-                f"megatron: a global batch of {batch} makes no whole micro-batches of {self.microbatch_size} "
-                f"sample(s) on "
-                f"each of {num_replicas} copies; give a multiple of {num_replicas * self.microbatch_size}"
-            )
-        num_microbatches = batch // (num_replicas * self.microbatch_size)
-        return megatron_cost(
-            MegatronLayout(
-                Share(architecture, self.tp, self.microbatch_size), placement, compute_model, self.pp, num_microbatches
-            )
-        )
-
-    def _check_divisibility(self, architecture: DecoderDims) -> None:
-        for extent, degree, description in (
-            (architecture.kv_size // architecture.head_dim, self.tp, "key/value heads for tp"),
-            (architecture.intermediate_size, self.tp, "intermediate features for tp"),
-            (architecture.num_layers, self.pp, "blocks for pp"),
-        ):
-            if extent % degree:
-                raise StrategyError(f"megatron: {extent} {description}={degree}; give a divisor")
-
-
-def _check_precision(workload: Workload) -> None:
-    """Reject anything but Megatron-LM's bf16 recipe, the only one whose kernels and memory are known."""
-    recomputes = any(layer.recomputed_flop and "attention" not in layer.name for layer in workload.layers)
-    adam = round(workload.optimizer_state) == 2
-    if (workload.dtype, workload.gradient_dtype) != ("bf16", "fp32") or not adam or recomputes:
-        raise StrategyError(
-            "megatron is predicted in bf16 with gradients in fp32, AdamW and no checkpointing; "
-            f"{workload.name} has something else.\n  give --workload NAME:dtype=bf16_mixed,attention=fused"
-        )
+    def equivalences(self) -> Sequence[Equivalence]:
+        return (Equivalence(Megatron(num_microbatches=1), "close", Synchronous()),)

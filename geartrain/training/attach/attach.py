@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from types import TracebackType
 from typing import NoReturn
 
@@ -16,6 +17,7 @@ from geartrain.training.attach.active import ATTACHED_LOOPS
 from geartrain.training.attach.compatibility import check_attachable
 from geartrain.training.attach.hook_dispatch import HookDispatcher
 from geartrain.training.attach.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
+from geartrain.training.attach.sharded import attach_to_shards, sharded_replica_context
 from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
@@ -45,6 +47,10 @@ def attach(
     Each `optimizer.step()` ends a step in the run record, so the loop should not mark steps itself. In addition to the
     strategy's own communication, entering the block costs one broadcast of the model and two all-gathers of at most 40
     bytes.
+
+    If `fully_shard` has sharded the model over a mesh of only some workers, each such mesh is a replica, and the
+    strategy runs between the ranks that hold the same shard. W is then the number of replicas, and only backward passes
+    that reduce gradients count as micro-batches.
 
     Sparse gradients, models or optimizers that already communicate, and optimizers that step during backward are
     rejected. Batch norm statistics are not synchronized.
@@ -86,7 +92,9 @@ def attach(
         )
 
     @contextmanager
-    def block() -> Iterator[Optimizer]:
+    def block(ctx: Context) -> Iterator[Optimizer]:
+        replicas = sharded_replica_context(strategy, model, ctx)
+        ctx = replicas or ctx
         get_batch_weight = BatchWeights(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
         user_optimizer = unwrap_optimizer(optimizer)  # an earlier attach block may have wrapped it
         loop = TrainingLoop(
@@ -97,11 +105,13 @@ def attach(
             skip_unused,
             last_backward=last_backward,
         )
-        check_attachable(strategy, loop, ctx)
+        check_attachable(strategy, loop, ctx, on_shards=replicas is not None)
         check_same_configuration(str(strategy), loop, ctx)
         broadcast_initial_state(loop, ctx)
         dispatcher = HookDispatcher(loop, ctx)
-        step_hooks = strategy.attach(ctx, dispatcher.strategy_loop)
+        step_hooks = (partial(attach_to_shards, strategy) if replicas else strategy.attach)(
+            ctx, dispatcher.strategy_loop
+        )
         try:
             optimizer_wrapper = dispatcher.register_hooks(step_hooks)
             if optimizer_wrapper is not None and user_optimizer is not loop.optimizer:
@@ -116,7 +126,7 @@ def attach(
             step_hooks.close()
             _disable_after_close(step_hooks)
 
-    return _AttachContextManager(block())
+    return _AttachContextManager(block(ctx))
 
 
 class _AttachContextManager(AbstractContextManager[Optimizer]):

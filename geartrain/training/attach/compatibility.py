@@ -13,7 +13,7 @@ from geartrain.training.core.hooks import TrainingLoop
 from geartrain.training.core.strategy import Strategy
 
 
-def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context) -> None:
+def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on_shards: bool = False) -> None:
     """Raise `StrategyError` if the strategy, model and optimizer are incompatible. Does not communicate."""
     model, optimizer = loop.model, loop.optimizer
     if ctx.role != "worker":
@@ -27,7 +27,8 @@ def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context) -> No
             f"{strategy} takes {num_microbatches} passes a step, and the loop {loop.num_microbatches}; "
             "leave `num_microbatches` to attach(num_microbatches=...)"
         )
-    check_model_not_distributed(model)
+    if not on_shards:
+        check_model_not_distributed(model)
     check_optimizer_not_distributed(optimizer)
     parameters = trainable_parameters(model)
     if not parameters:
@@ -72,7 +73,7 @@ def _not_attachable_message(strategy: Strategy, num_workers: int) -> str:
     )
     return (
         f"{strategy.name} cannot be attached to a loop: {reason}.\n"
-        f"{alternative_hint}{task_hint if strategy.is_runnable else ''}"
+        f"{alternative_hint}{task_hint}"
         f"  attachable: {', '.join(_attachable_strategy_names(Strategy))}"
     )
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from geartrain.common.torch_compat import num_collectives
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.core.context import Context
+from geartrain.training.core.local_shards import local_tensor
 
 
 class ManualGradSyncDetector:
@@ -60,8 +61,8 @@ class ManualGradSyncDetector:
         """Return the sum of all gradients and the sum of their norms, as a tensor of shape `(2,)`."""
         total = torch.zeros(2, dtype=torch.float64)
         with uncharged(), torch.no_grad():
-            for gradient in (parameter.grad for parameter in self._parameters):
-                if gradient is not None and gradient.is_floating_point() and gradient.layout is torch.strided:
+            for gradient in (local_tensor(p.grad) for p in self._parameters if p.grad is not None):
+                if gradient.is_floating_point() and gradient.layout is torch.strided:
                     norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
                     total += torch.stack([gradient.sum(dtype=torch.float64), norm]).cpu()
         return total

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import managed_by_fsdp
+from geartrain.training.core.local_shards import is_dtensor
 
 _NODE_MARKER = "geartrain"
 
@@ -45,7 +46,8 @@ def _double_sync_error(wrapper_description: str) -> StrategyError:
     return StrategyError(
         f"{wrapper_description} exchanges gradients already, and the strategy would exchange them once more.\n"
         "  give attach the plain model, and call that one in the loop too: leave out DistributedDataParallel, FSDP and "
-        "fully_shard; with Accelerate or Lightning Fabric, do not hand the model to prepare() or setup()"
+        "fully_shard; with Accelerate or Lightning Fabric, do not hand the model to prepare() or setup()\n"
+        "  to run the strategy between sharded replicas, give fully_shard the mesh of one replica, like mesh['shard']"
     )
 
 
@@ -75,7 +77,7 @@ def _find_inner_wrappers(model: nn.Module) -> Iterator[str]:
         if managed_by_fsdp(module):
             yield f"FSDP {location}"
     for name, parameter in model.named_parameters():
-        if _is_dtensor(parameter):
+        if is_dtensor(parameter):
             yield f"PyTorch's DTensor, of which the parameter {name!r} is one,"
 
 
@@ -83,11 +85,6 @@ def _wrapper_name(module: object, classes: tuple[type, ...]) -> str:
     """Return the wrapper's familiar name, rather than the class that `fully_shard` creates per module."""
     name = next(cls.__name__ for cls in classes if isinstance(module, cls))
     return "fully_shard" if name == "FSDPModule" else name
-
-
-def _is_dtensor(parameter: Tensor) -> bool:
-    dtensor_module = sys.modules.get("torch.distributed.tensor")
-    return dtensor_module is not None and isinstance(parameter, dtensor_module.DTensor)
 
 
 def _find_outer_wrapper(model: nn.Module) -> str | None:

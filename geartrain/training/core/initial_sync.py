@@ -20,6 +20,7 @@ from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop
+from geartrain.training.core.local_shards import local_tensor
 
 _BROADCAST_BUCKET_BYTES = 25 * 2**20  # chosen, not measured
 
@@ -99,8 +100,13 @@ def check_same_weights(model: nn.Module, ctx: Context) -> None:
     with uncharged():
         for tensor in _model_tensors(model):
             digest.update(tensor.contiguous().view(-1).view(torch.uint8).cpu().numpy().tobytes())
+    check_same_digest(digest.hexdigest(), ctx)
+
+
+def check_same_digest(digest: str, ctx: Context) -> None:
+    """Like `check_same_weights`, for a digest of the weights."""
     control_log = ctx.control_plane.open_control_log("weights at the start")
-    control_log.post([ctx.rank, digest.hexdigest()])
+    control_log.post([ctx.rank, digest])
     digests_by_worker: dict[int, list[str]] = {worker: [] for worker in range(ctx.num_workers)}
     entries = control_log.read()
     while True:
@@ -131,7 +137,8 @@ def broadcast_initial_state(loop: TrainingLoop, ctx: Context) -> None:
     if ctx.num_workers == 1:
         return
     optimizer_state = [value for _, _, value in _iter_optimizer_state(loop.optimizer) if isinstance(value, Tensor)]
-    tensors = [*_model_tensors(loop.model), *optimizer_state]
+    tensors = [*_model_tensors(loop.model), *map(local_tensor, optimizer_state)]
+    tensors = [tensor for tensor in tensors if tensor.numel()]
     for indices in assign_buckets([t.nbytes for t in tensors], [t.device for t in tensors], _BROADCAST_BUCKET_BYTES):
         parts = [tensors[index] for index in indices]
         # Send raw bytes, to mix dtypes in a bucket and support dtypes that the backend does not.
@@ -145,7 +152,7 @@ def broadcast_initial_state(loop: TrainingLoop, ctx: Context) -> None:
 
 def _model_tensors(model: nn.Module) -> list[Tensor]:
     """Return the model's parameters and buffers, detached and without duplicates."""
-    return [tensor.detach() for tensor in _iter_params_and_buffers(model)]
+    return [local_tensor(tensor) for tensor in _iter_params_and_buffers(model)]
 
 
 def _iter_params_and_buffers(model: nn.Module) -> Iterator[Tensor]:

@@ -82,7 +82,7 @@ class OptionType:
             text = " or ".join(str(choice) for choice in self.choices)
         else:
             descriptions = {bool: "true or false", int: "an integer", float: "a number", str: "a string"}
-            text = descriptions.get(self.type, f"a value of type {self.type}")
+            text = descriptions.get(self.type, f"a {getattr(self.type, '__name__', self.type)}")
         return f"{text}, or none" if self.optional else text
 
     @property

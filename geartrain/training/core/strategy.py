@@ -52,6 +52,7 @@ class Requirements:
         data_dependent: Its communication depends on tensor values, so it cannot run on meta tensors.
         attachable: It can be used in an existing training loop with `attach`.
         closure: That loop must call `optimizer.step(closure)`, because gradients are computed twice.
+        whole_model: It hooks into modules or uses statistics of the whole gradient, so it cannot run on shards.
         sequential_model: The model must be a sequence of blocks, such as those of `Task.split_points()`.
         modules: It calls those blocks itself, so a workload's shapes are not enough.
         timing_dependent: The size or grouping of its messages depends on times that it measures.
@@ -64,6 +65,7 @@ class Requirements:
     data_dependent: bool = False
     attachable: bool = False
     closure: bool = False
+    whole_model: bool = False
     sequential_model: bool = False
     modules: bool = False
     timing_dependent: bool = False
@@ -129,7 +131,6 @@ class Strategy(ABC):
         effect: How the strategy changes training; see `EFFECT_DESCRIPTIONS`. `plan` ranks "exact" strategies by time
             alone, and the conformance suite verifies that they are exact.
         matches_single_process: Whether a single worker produces bitwise the same weights as a plain training loop.
-        is_runnable: False for a model of an external framework, which can only be predicted.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
         search_space: The values that `plan` tries for each option, in command-line syntax.
@@ -145,7 +146,6 @@ class Strategy(ABC):
     effect: ClassVar[TrainingEffect] = "exact"
     requirements: ClassVar[Requirements] = Requirements()
     matches_single_process: ClassVar[bool] = True
-    is_runnable: ClassVar[bool] = True
     attach_unsupported_reason: ClassVar[str] = ""
     search_space: ClassVar[SearchSpace] = {}
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"

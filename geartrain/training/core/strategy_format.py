@@ -34,4 +34,12 @@ def format_option_value(value: Any, option_type: OptionType) -> str:
         return str(value).lower()
     if option_type.is_size:
         return format_exact(value, "size").replace(" ", "")
+    if hasattr(value, "bind"):  # a nested strategy, whose commas would end the option
+        return str(value).replace(",", ":")
     return str(value) if isinstance(value, str) else repr(value)
+
+
+def unnest_options(text: str) -> str:
+    """Turn a nested strategy's `name:a=1:b=2` back into `name:a=1,b=2`."""
+    head, equals, rest = text.partition("=")
+    return head + equals + rest.replace(":", ",")

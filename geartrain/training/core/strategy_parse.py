@@ -74,7 +74,7 @@ def _parse_option_value(name: str, key: str, raw_value: Any, option_type: Option
             return {str(choice): choice for choice in option_type.choices}[text]
         if option_type.type is bool:
             return {"true": True, "false": False}[text.lower()]
-        return {int: parse_int, float: parse_float}.get(option_type.type, option_type.type)(text)
+        return {int: parse_int, float: parse_float, Strategy: str}.get(option_type.type, option_type.type)(text)
     except UnitError as error:
         raise StrategyError(f"{name}: {key}={raw_value!r} does not fit. {error}") from error
     except (KeyError, ValueError) as error:

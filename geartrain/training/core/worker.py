@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -102,9 +103,17 @@ class Worker(ABC):
     def gather_full_model(self) -> None:
         """Gather the full weights into `model` if this worker holds only a shard. The next step uses the shard again.
 
-        Called on all workers at the same point before every evaluation, including the final one.
+        Called on all workers at the same point.
         """
         return
+
+    def prepare_evaluation(self) -> None:
+        """Send the weights to the evaluating worker. Called on all workers at the same point."""
+        self.gather_full_model()
+
+    def evaluation_model(self) -> AbstractContextManager[nn.Module]:
+        """Provide the unsplit model on the lowest live rank, after `prepare_evaluation`."""
+        return nullcontext(self.model)
 
     def close(self) -> None:
         """Remove hooks, shut down services and stop background tasks. Called once, even after an error."""

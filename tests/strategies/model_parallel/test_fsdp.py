@@ -15,7 +15,6 @@ from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.memory import total_bytes
 from geartrain.strategies import parse
-from geartrain.training.task.definition import Task
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, Placement, train
 from tests.distributed.parallel.pipelines import PairedLinearTask
@@ -50,14 +49,6 @@ def test_mixed_precision_all_gathers_in_compute_dtype():
             for dtype in ("fp32", "bf16_mixed")]  # fmt: skip
     whole, mixed = (run.predict().bytes_per_rank for run in runs)
     assert mixed == pytest.approx(whole * 2 / 3, rel=0.03)  # the last block is gathered once
-
-
-def test_bf16_communication_changes_losses_slightly():
-    exact, rounded = (
-        train(SIMULATED, parse(text), get_task("digits"), 2, steps=3)[0] for text in ("fsdp", "fsdp:comm_dtype=bf16")
-    )
-    assert exact["losses"] != rounded["losses"]
-    assert exact["losses"] == pytest.approx(rounded["losses"], rel=0.01)
 
 
 @pytest.mark.extended
@@ -113,17 +104,7 @@ def test_backend_staging_copy_adds_one_block_of_memory():
 def test_invalid_sharding_raises():
     with pytest.raises(StrategyError, match="dp_shard=1 shares nothing"):
         parse("fsdp:dp_shard=1")
-    with pytest.raises(StrategyError, match="6 workers make no whole copies of the model with dp_shard=4"):
+    with pytest.raises(StrategyError, match=r"dp_shard=4 needs 4 worker.*there are 6"):
         parse("fsdp:dp_shard=4").roles(6)
     with pytest.raises(StrategyError, match="nothing is left to shard; use tensor_parallel"):
         parse("fsdp:tp=4").roles(4)
-
-    class OneNumber(type(get_task("digits"))):
-        def build_model(self, seed):
-            model = super().build_model(seed)
-            model.scale = torch.nn.Parameter(torch.tensor(1.0))
-            return model
-
-    task: Task = OneNumber()
-    with pytest.raises(StrategyError, match="scale of task 'digits' is a single number"):
-        train(SIMULATED, parse("fsdp"), task, 2, steps=1)

@@ -29,9 +29,9 @@ SCHEDULES = {
 def test_losses_match_synchronous(schedule):
     """Two pipelines of two stages, in float64."""
     piped = train(SIMULATED, parse(SCHEDULES[schedule]), DeepMLPTask(), 4, steps=3, batch=16)
-    plain = train(SIMULATED, parse("synchronous"), DeepMLPTask(), 2, steps=3, batch=16)
-    for worker in range(4):  # a stage's replicas are adjacent ranks; the loss is sent in float32
-        assert piped[worker]["losses"] == pytest.approx(plain[worker % 2]["losses"], rel=1e-6)
+    plain = train(SIMULATED, parse("synchronous"), DeepMLPTask(), 1, steps=3, batch=16)
+    for worker in range(4):  # every stage reports the global loss
+        assert piped[worker]["losses"] == pytest.approx(plain[0]["losses"], rel=1e-6)
 
 
 @pytest.mark.extended
@@ -50,9 +50,9 @@ def test_pipeline_with_tp_matches_single_process_losses(text):
 def test_tied_weights_across_stages_match_synchronous_losses(text, shard):
     """Each has a copy of it, and all copies stay equal."""
     piped = train(SIMULATED, parse(f"{text},fsdp={shard}"), TiedWeightsTask(width=3), 4, steps=3, batch=16)
-    plain = train(SIMULATED, parse("synchronous"), TiedWeightsTask(width=3), 2, steps=3, batch=16)
+    plain = train(SIMULATED, parse("synchronous"), TiedWeightsTask(width=3), 1, steps=3, batch=16)
     for worker in range(4):
-        assert piped[worker]["losses"] == pytest.approx(plain[worker % 2]["losses"], rel=1e-6)
+        assert piped[worker]["losses"] == pytest.approx(plain[0]["losses"], rel=1e-6)
 
 
 COST_CASES = [
@@ -138,13 +138,11 @@ def test_nonfinite_loss_stops_all_stages():
 
 
 def test_invalid_layout_raises():
-    with pytest.raises(StrategyError, match="6 workers make no whole pipelines of pp=4"):
+    with pytest.raises(StrategyError, match=r"pp=4 needs 4 worker.*there are 6"):
         parse("pipeline:pp=4").roles(6)
-    with pytest.raises(StrategyError, match="virtual_stages=2 with schedule=1f1b"):
+    with pytest.raises(StrategyError, match="virtual_stages=2 does not fit schedule=1f1b"):
         parse("pipeline:virtual_stages=2")
-    with pytest.raises(StrategyError, match="write it like 5"):
-        parse("pipeline:blocks_per_stage=2-2")
-    with pytest.raises(StrategyError, match=r"t5-small has 3 part\(s\) between which one tensor is handed on"):
+    with pytest.raises(StrategyError, match=r"t5-small has 3 block\(s\) that pass a single tensor"):
         Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:pp=16").predict()
     with pytest.raises(StrategyError, match=r"needs a multiple of 4 equal micro-batches"):
         choose_num_microbatches("interleaved", 4, [6], 8)

@@ -163,7 +163,7 @@ def test_sequence_parallel_reduces_compute_and_activations():
 
 def test_indivisible_or_missing_sequence_raises():
     main = StepRunner(parse("tensor_parallel:sequence_parallel=true"), RandomTokensTask(length=5), steps=1, batch=8)
-    with pytest.raises(StrategyError, match="words has sequences of 5 positions, which 2 workers cannot share evenly"):
+    with pytest.raises(StrategyError, match="cannot split a sequence of 5 positions evenly"):
         run(SIMULATED, main, 2)
     with pytest.raises(StrategyError, match="digits has no blocks that treat the positions of a sequence apart"):
         Run(task="digits", cluster="ethernet-10g", workers=2, strategy=TEXT).predict()
@@ -193,7 +193,6 @@ class PartlyFrozenTask(RandomTokensTask):
         return model
 
 
-@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # its logits are a view
 @pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "fsdp:tp=2"])
 def test_frozen_and_tied_parameters_are_preserved(text):
     found, plain = (

@@ -1,4 +1,4 @@
-"""Tests of tensor parallelism on PyTorch's `parallelize_module`: sharding, losses, time and memory."""
+"""Tests of tensor parallelism: sharding, losses, time and memory."""
 
 from dataclasses import replace
 
@@ -149,5 +149,5 @@ def test_nonfinite_loss_stops_all_groups():
 def test_invalid_tp_size_raises():
     with pytest.raises(StrategyError, match="tp=1 splits nothing"):
         parse("tensor_parallel:tp=1")
-    with pytest.raises(StrategyError, match="6 workers make no whole groups of tp=4"):
+    with pytest.raises(StrategyError, match=r"tp=4 needs 4 worker.*there are 6"):
         parse("tensor_parallel:tp=4").roles(6)

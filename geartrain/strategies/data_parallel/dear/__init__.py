@@ -109,7 +109,7 @@ class DeAR(Strategy):
         venue="ICDCS 2023, arXiv 2302.12445",
         section="abstract and the authors' code; the analytical models are derived",
     )
-    requirements = Requirements(background_tasks=True, attachable=True)
+    requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
     on_resize = "equal"
     search_space = {
         "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB"),

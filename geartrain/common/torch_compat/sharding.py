@@ -1,0 +1,85 @@
+"""Access to the internals of `nn.Module`, operator schemas and `fully_shard` that model parallelism needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+def intercept_calls(module: nn.Module, handler: Callable[..., Any]) -> Callable[[], object]:
+    """Route `module(...)` to `handler(call, ...)`, where `call` runs the module with all its hooks.
+
+    Returns:
+        A function that removes the handler.
+    """
+    vars(module)["_call_impl"] = partial(handler, module._call_impl)
+    return partial(vars(module).pop, "_call_impl", None)
+
+
+def mutated_arguments(operator: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+    """Return the arguments that an ATen operator writes to, according to its schema."""
+    schema = getattr(operator, "_schema", None)
+    if schema is None or not schema.is_mutable:
+        return []
+    return [
+        args[index] if index < len(args) else kwargs.get(argument.name)
+        for index, argument in enumerate(schema.arguments)
+        if argument.alias_info is not None and argument.alias_info.is_write
+    ]
+
+
+def is_view(tensor: Tensor) -> bool:
+    """Return whether autograd tracks `tensor` as a view of another tensor."""
+    return tensor._is_view()
+
+
+def has_gradient_hooks(parameter: Tensor) -> bool:
+    """Return whether a hook is registered on the parameter's gradient."""
+    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
+
+
+def reduce_unused_as_zeros(module: Any, before_reduction: Callable[[list[Tensor]], None]) -> None:
+    """Make an FSDP unit reduce zeros for missing gradients, so that the buffers of all ranks line up.
+
+    Unlike `set_reduce_scatter_unused_params`, which older releases lack, this reports which gradients were real.
+
+    Args:
+        before_reduction: Receives the sharded parameters that have a gradient on this rank.
+    """
+    group = module._get_fsdp_state()._fsdp_param_group
+    post_backward = group.post_backward
+
+    def fill_and_reduce(*args: Any) -> None:
+        used = []
+        for param in group.fsdp_params if group.reduce_grads else ():
+            unsharded = getattr(param, "_unsharded_param", None)
+            if unsharded is None or not unsharded.requires_grad:
+                continue
+            if unsharded.grad is None and param.unsharded_accumulated_grad is None:
+                unsharded.grad = torch.zeros_like(unsharded)
+            else:
+                used.append(param.sharded_param)
+            param.accumulate_unsharded_grad_if_needed()
+            param.to_accumulated_grad_if_needed()  # a unit's gradients must all have one dtype
+        if group.reduce_grads:
+            before_reduction(used)
+        post_backward(*args)
+
+    group.post_backward = fill_and_reduce
+
+
+def run_fsdp_post_backward(root: Any) -> None:
+    """Reduce the gradients of all units and reshard them outside a backward pass, as pipeline schedules do."""
+    root._get_fsdp_state()._root_post_backward_final_callback()
+
+
+def wrap_local_shard(shard: Tensor, like: Any) -> Tensor:
+    """Return `shard` as a DTensor placed like `like`. `DTensor.from_local` would move an offloaded one to the GPU."""
+    meta = like._spec.tensor_meta._replace(dtype=shard.dtype)
+    spec = like._spec if shard.dtype == like.dtype else like._spec.shallow_copy_with_tensor_meta(meta)
+    result: Tensor = type(like)(shard, spec, requires_grad=False)
+    return result

@@ -1,0 +1,157 @@
+"""Works out and verifies how a task's model is split under a layout. Nothing here communicates."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from itertools import accumulate
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.optim import Optimizer
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.apply.dataflow import trace_forward
+from geartrain.distributed.parallel.apply.deferred_init import DeferredModel
+from geartrain.distributed.parallel.apply.paging import paged_parameters
+from geartrain.distributed.parallel.apply.stages import StagePartition, verify_partition
+from geartrain.distributed.parallel.apply.units import TORCH_DTYPES, compute_dtypes
+from geartrain.distributed.parallel.split.planner import plan_splits
+from geartrain.perf.capture.memory_tracker import map_tensors
+from geartrain.perf.graph.partition import balance_chunks
+from geartrain.perf.layout import ParallelLayout
+from geartrain.training.core.optimizer_scope import require_scope
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.rng import fork_rng
+
+_PROBE_SAMPLES = 2
+_MAX_PREFLIGHT_PARAMETERS = 200_000_000
+
+
+def build_deferred(task: Task, seed: int, device: torch.device) -> DeferredModel:
+    """Build the task's model with meta parameters, and with its buffers on `device`."""
+    deferred = DeferredModel(lambda: task.build_model(seed))
+    for module in deferred.model.modules():
+        for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
+            setattr(module, name, buffer.to(device))
+    return deferred
+
+
+def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
+    """Raise `StrategyError` unless `optimizer` is correct on the part of the model that a rank holds."""
+    if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
+        require_scope(optimizer, "element", "a sharded layout")
+    else:
+        require_scope(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
+
+
+def preflight(task: Task, layout: ParallelLayout, num_chunks: int) -> None:
+    """Make the workers' checks before they start. A model that is too large to run on the CPU is left to them."""
+    device = torch.device("cpu")
+    deferred = build_deferred(task, 0, device)
+    if sum(map(Tensor.numel, deferred.model.parameters())) > _MAX_PREFLIGHT_PARAMETERS:
+        return
+    with paged_parameters(deferred.model, deferred.loaders, device):
+        check_optimizer(task.build_optimizer(deferred.model), layout)
+    analysis = ModelAnalysis(task, deferred, layout, num_chunks, device)
+    analysis.verify_stages()
+    plan_splits(task, analysis.model, analysis.layout, device)
+
+
+class ModelAnalysis:
+    """A task's unsplit meta model, with its data flow and pipeline partition.
+
+    Args:
+        num_chunks: Number of model chunks, if the layout has no split points yet.
+
+    Attributes:
+        layout: The layout, with split points.
+        partition: None without pipeline parallelism.
+
+    Raises:
+        StrategyError: If the layout does not fit the model.
+    """
+
+    def __init__(
+        self, task: Task, deferred: DeferredModel, layout: ParallelLayout, num_chunks: int, device: torch.device
+    ) -> None:
+        self._task, self._device, self._param_dtype = task, device, TORCH_DTYPES[layout.precision.param_dtype]
+        _check_task_options(task, layout)
+        self.deferred = deferred
+        self.model = model = self.deferred.model
+        self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
+        self._check_overrides(layout)
+        self._dtypes, self._batch = compute_dtypes(model, layout), task.example_batch(_PROBE_SAMPLES).to(device)
+        if self._param_dtype:
+            model.register_forward_pre_hook(_CastInputs(self._param_dtype), with_kwargs=True)
+        drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward)
+        with paged_parameters(model, deferred.loaders, device, self._dtypes), fork_rng(0), drop_activations:
+            self.trace = trace_forward(model, self.blocks, self._probe_loss)
+        if layout.pp > 1 and not layout.split_points:
+            layout = replace(layout, split_points=self._split_by_size(num_chunks))
+        self.layout = layout
+        self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points) if layout.pp > 1 else None
+
+    def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
+        """Return the task's loss in the layout's precision."""
+        is_half = self._param_dtype in (torch.bfloat16, torch.float16)
+        with torch.autocast(self._device.type, self._param_dtype, cache_enabled=False) if is_half else nullcontext():
+            return self._task.compute_loss(model, batch)
+
+    def _probe_loss(self) -> Tensor:
+        return self.compute_loss(self.model, self._batch.map(torch.clone)).mean
+
+    def stages_of(self, name: str) -> list[int]:
+        """Return the pipeline stages that hold a parameter or buffer."""
+        return sorted({chunk % self.layout.pp for chunk in self.partition.chunks_of[name]}) if self.partition else [0]
+
+    def verify_stages(self) -> None:
+        """Raise `StrategyError` unless the pipeline stages reproduce the unsplit model."""
+        if self.partition is None:
+            return
+        dtype = self._task.autocast or self._param_dtype or next(self.model.parameters()).dtype
+        # The activations of all stages together may not fit on the device.
+        offload = nullcontext() if self._device.type == "cpu" else torch.autograd.graph.save_on_cpu()
+        with paged_parameters(self.model, self.deferred.loaders, self._device, self._dtypes), offload:
+            verify_partition(self.model, self.partition, self._probe_loss, self._device, dtype)
+
+    def _check_overrides(self, layout: ParallelLayout) -> None:
+        applied = [layout.plan_for(name) for name in self.blocks]
+        for pattern, plan in layout.overrides:
+            if not any(plan is other for other in applied):
+                raise StrategyError(
+                    f"the override {pattern!r} applies to no block.\n  blocks: {', '.join(self.blocks)}"
+                )
+
+    def _split_by_size(self, num_chunks: int) -> tuple[str, ...]:
+        """Balance the chunks by parameter count, for models whose compute time is unknown."""
+        blocks = {call.name: self.model.get_submodule(call.name) for call in self.trace.calls}
+        sizes = {name: size for name, block in blocks.items() if (size := sum(map(Tensor.numel, block.parameters())))}
+        return tuple(list(sizes)[start] for start in accumulate(balance_chunks(list(sizes.values()), num_chunks)[:-1]))
+
+
+class _CastInputs:
+    def __init__(self, dtype: torch.dtype) -> None:
+        self._dtype = dtype
+
+    def __call__(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
+        return map_tensors((args, kwargs), lambda t: t.to(self._dtype) if t.is_floating_point() else t)
+
+
+def _reject_backward(_: None) -> NoReturn:
+    raise StrategyError("the loss function computes gradients itself, which a sharded model cannot do.\n  use ddp")
+
+
+def _check_task_options(task: Task, layout: ParallelLayout) -> None:
+    if layout.precision.param_dtype == "fp16" and task.autocast != torch.float16:
+        raise StrategyError("param_dtype=fp16 needs loss scaling.\n  give Task(autocast=torch.float16), or use bf16")
+    recomputes = layout.pp > 1 and any(plan.activation_checkpoint != "none" for plan in layout.plans)
+    if task.sync_batch_norm and (recomputes or layout.rank_order):
+        raise StrategyError(
+            "sync_batch_norm works neither with rank_order nor with activation checkpointing in a pipeline.\n"
+            "  leave out one of them"
+        )

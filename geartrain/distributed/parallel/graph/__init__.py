@@ -1,1 +1,0 @@
-"""Analytical time and memory models of model parallelism."""

@@ -1,0 +1,67 @@
+"""The text forms of mesh axes, rank orders and per-block overrides in the options of `Parallel`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from typing import Any, get_args
+
+from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.common.spec_string import parse_key_values
+from geartrain.perf.layout import ActivationCheckpoint, Axes, BlockPlan
+
+
+def format_list(value: Any) -> str:
+    """Format a sequence as `a+b`, or as "off" if it is empty. Other values are written as in strategy strings."""
+    if isinstance(value, list | tuple | range):
+        return "+".join(map(str, value)) or "off"
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def parse_axes(text: str) -> Axes:
+    """Parse `a+b` or "off". The expert axis is a factor of "dp_shard", so that name includes it."""
+    axes = () if text == "off" else tuple(text.split("+"))
+    return (*axes, "ep") if "dp_shard" in axes else axes
+
+
+def parse_rank_order(text: str) -> tuple[int, ...]:
+    """Parse ranks joined by `+`. Raises `StrategyError` for anything else."""
+    if not all(rank.isdecimal() for rank in text.split("+")):
+        raise StrategyError(f"rank_order={text} is not a list of ranks; write it like 0+2+1+3")
+    return tuple(map(int, text.split("+")))
+
+
+def format_overrides(overrides: Mapping[str, Any]) -> str:
+    """Format `{pattern: {field: value}}` or `{pattern: BlockPlan}` as `pattern:field=value:.../pattern:...`."""
+    items = []
+    for pattern, plan in overrides.items():
+        if not isinstance(plan, BlockPlan | Mapping):
+            raise StrategyError(f"the override of {pattern!r} is {plan!r}; give a dict like {{'param_shard': 'off'}}")
+        changes = vars(plan) if isinstance(plan, BlockPlan) else plan
+        items.append(":".join([pattern, *(f"{key}={format_list(value)}" for key, value in changes.items())]))
+    return "/".join(items)
+
+
+def parse_overrides(text: str, default: BlockPlan) -> tuple[tuple[str, BlockPlan], ...]:
+    """Parse the output of `format_overrides`. Fields that an override omits are those of `default`."""
+    overrides = []
+    for item in text.split("/"):
+        pattern, _, rest = item.partition(":")
+        changes = parse_key_values(rest.replace(":", ","), item, StrategyError)
+        if not changes:
+            raise StrategyError(f"the override {item!r} changes nothing; write it like layers.0:param_shard=off")
+        overrides.append((pattern, replace(default, **{key: _parse_field(key, raw) for key, raw in changes.items()})))
+    return tuple(overrides)
+
+
+def _parse_field(key: str, text: str) -> Any:
+    defaults = {field.name: field.default for field in fields(BlockPlan)}
+    if key not in defaults:
+        raise UnknownNameError("field of an override", key, defaults)
+    if isinstance(defaults[key], tuple):
+        return parse_axes(text)
+    options = (True, False) if isinstance(defaults[key], bool) else get_args(ActivationCheckpoint)
+    choices = {format_list(option): option for option in options}
+    if text not in choices:
+        raise StrategyError(f"an override has {key}={text}; give {' or '.join(choices)}")
+    return choices[text]

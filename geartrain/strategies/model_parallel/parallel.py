@@ -1,0 +1,312 @@
+"""`Parallel`, the strategy that combines every kind of parallelism on one device mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Literal
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed import cost_terms
+from geartrain.distributed.parallel.composed_cost import composed_cost
+from geartrain.distributed.parallel.replay import ReplayWorker
+from geartrain.models.tasks.workload_task import WorkloadTask
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
+from geartrain.perf.graph.cost import layout_cost
+from geartrain.perf.graph.partition import balanced_split_points
+from geartrain.perf.graph.schedule_actions import choose_num_microbatches
+from geartrain.perf.layout import (
+    ActivationCheckpoint,
+    BlockPlan,
+    FloatDtype,
+    MixedPrecision,
+    Overlap,
+    ParallelLayout,
+    PipelineScheduleName,
+    check_degrees,
+)
+from geartrain.perf.step_cost import Cost
+from geartrain.perf.workload.spec import Workload
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.model_parallel.layout_options import (
+    format_list,
+    format_overrides,
+    parse_axes,
+    parse_overrides,
+    parse_rank_order,
+)
+from geartrain.training.core.context import Context
+from geartrain.training.core.options import Count
+from geartrain.training.core.replicas import check_runs_on_shards, is_elementwise
+from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
+from geartrain.training.core.strategy_format import unnest_options
+from geartrain.training.core.worker import Service, Worker
+from geartrain.training.task.definition import Task
+
+_MICROBATCHES_PER_STAGE = 4
+"""Default limit, at which a 1F1B pipeline is idle for less than a fifth of a step."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parallel(Strategy):
+    """Combines data, sharded, tensor, pipeline, context and expert parallelism on one device mesh.
+
+        mesh        pp x dp_replicate x dp_shard x cp x tp          adjacent ranks differ in the last axis
+        forward     all-gather each block's parameters              over param_shard
+        backward    reduce-scatter its gradients                    over grad_shard; all-reduce over the replicas
+        w <- w - lr * g                                             on each rank's part of optim_shard
+
+    Differs from the paper: it takes unchanged models, and compares each split with the unsplit model before training.
+
+    Args:
+        dp_replicate: number of replicas; 0: as many as the other degrees leave room for.
+        dp_shard: number of data-parallel ranks that share one copy of the training state; 0: all remaining ranks.
+        tp: tensor-parallel degree.
+        pp: number of pipeline stages.
+        cp: context-parallel degree, which splits the sequence.
+        ep: expert-parallel degree, a divisor of `dp_shard`. Without experts, it shards embedding tables.
+        param_shard: mesh axes that shard the parameters, joined by +, or "off". A pipeline keeps parameters and
+            gradients unsharded during a step.
+        grad_shard: axes that shard the gradients.
+        optim_shard: axes that shard the optimizer state and master weights. They must include the other two.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
+        reshard_after_forward: free a block's parameters after forward and gather them again in backward.
+        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
+        cpu_offload: keep the shards in host memory and step the optimizer there.
+        param_dtype: dtype in which parameters are gathered and used; none: their own.
+        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
+        prefetch: number of blocks that are all-gathered ahead.
+        num_microbatches: micro-batches per step; none: 1, or up to 4 per pipeline stage.
+        schedule: pipeline schedule.
+        virtual_stages: model chunks per stage, 2 or more with `interleaved`.
+        split_points: first module of each chunk but the first, joined by +; none: balance the work.
+        overrides: changes to the `BlockPlan` of the blocks that match a pattern, as a dict or like
+            `layers.0:param_shard=off/layers.1?:activation_checkpoint=full`.
+        rank_order: the rank at each mesh position, like 0+2+1+3.
+        replicate: strategy that synchronizes the replicas in place of an all-reduce, like `diloco:period=50`. Separate
+            its options by colons.
+        framework: whose kernels a prediction assumes. Training always uses eager PyTorch.
+
+    Costs, per worker and step: those of `fsdp`, `tensor_parallel` and `pipeline` on their axes.
+
+    Use it for a model that does not fit on one device, if no preset does what you need.
+
+    Example:
+        >>> Parallel(dp_shard=8, tp=4, pp=2).layout(128).size(["dp_replicate"])
+        2
+
+    Source: Liang and others, 2024, arXiv 2410.06511; Rajbhandari and others, 2019, arXiv 1910.02054.
+    """
+
+    name = "parallel"
+    paper = Paper(
+        title="TorchTitan: One-stop PyTorch native solution for production ready LLM pre-training",
+        authors="Wanchao Liang and others",
+        year=2024,
+        venue="arXiv 2410.06511",
+        section="section 2",
+    )
+    on_resize = "parts"
+    attach_unsupported_reason = "it builds and splits the model itself; in your own loop, use PyTorch's `fully_shard`"
+
+    dp_replicate: int = 0
+    dp_shard: int = 1
+    tp: Count = 1
+    pp: Count = 1
+    cp: Count = 1
+    ep: Count = 1
+    param_shard: str | Sequence[str] = "dp_shard+cp"
+    grad_shard: str | Sequence[str] = "dp_shard+cp"
+    optim_shard: str | Sequence[str] = "dp_shard+cp"
+    sequence_parallel: bool = False
+    vocab_parallel: bool = False
+    reshard_after_forward: bool = True
+    activation_checkpoint: ActivationCheckpoint = "none"
+    cpu_offload: bool = False
+    param_dtype: FloatDtype | None = None
+    reduce_dtype: FloatDtype | None = None
+    prefetch: Count = 1
+    num_microbatches: Count | None = None
+    schedule: PipelineScheduleName = "1f1b"
+    virtual_stages: Count = 1
+    split_points: str | Sequence[str] | None = None
+    overrides: str | Mapping[str, Any] | None = None
+    rank_order: str | Sequence[int] | None = None
+    replicate: Strategy | None = None
+    framework: Literal["eager", "megatron"] = "eager"
+
+    def __post_init__(self) -> None:
+        options = vars(self)
+        for key in ("param_shard", "grad_shard", "optim_shard", "split_points", "rank_order"):
+            if isinstance(options[key], list | tuple | range):
+                options[key] = format_list(options[key])
+        if isinstance(self.overrides, Mapping):
+            options["overrides"] = format_overrides(self.overrides) or None
+        if isinstance(options["replicate"], str):  # the registry imports this module, so it is looked up late
+            options["replicate"] = import_module("geartrain.strategies").parse(unnest_options(options["replicate"]))
+        super().__post_init__()
+        check_virtual_stages(self.schedule, self.virtual_stages)
+        if self.tp == 1 and (self.sequence_parallel or self.vocab_parallel):
+            raise StrategyError("sequence_parallel and vocab_parallel split over the tp axis; give tp=2 or more")
+        if self.pp == 1 and (self.split_points or self.schedule != "1f1b"):
+            raise StrategyError("schedule and split_points apply to pipelines; give pp=2 or more")
+        if (inner := self.replicate) is not None:
+            if not isinstance(inner, Strategy):
+                raise StrategyError(f"replicate={inner!r} is not a strategy; give one like geartrain.DiLoCo(period=50)")
+            check_runs_on_shards(inner)
+            needs = replace(inner.requirements, attachable=False)
+            options.update(effect=inner.effect, on_resize="refused", requirements=needs)
+
+    def degrees(self, num_workers: int) -> dict[str, int]:
+        """Return the size of each mesh axis. If they do not fit, `StrategyError` lists the nearest that do."""
+        rest = max(1, num_workers // (self.pp * self.cp * self.tp * (self.dp_shard or 1) * (self.dp_replicate or 1)))
+        dp = {"dp_replicate": self.dp_replicate or (rest if self.dp_shard else 1), "dp_shard": self.dp_shard or rest}
+        degrees = {"pp": self.pp, **dp, **({"cp": self.cp} if self.cp > 1 else {}), "tp": self.tp}
+        check_degrees(degrees, num_workers)
+        return degrees
+
+    def layout(self, num_workers: int) -> ParallelLayout:
+        """Return the layout on `num_workers` ranks. Raises `StrategyError` if there is none."""
+        return _build_layout(self, num_workers)
+
+    def roles(self, num_workers: int) -> Roles:
+        layout = self.layout(num_workers)
+        if self.replicate:
+            self.replicate.roles(layout.size(["dp_replicate"]))
+        return Roles()
+
+    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
+        return self.layout(num_workers).data_shard(rank)
+
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Parallel:
+        layout, resolved = self.layout(placement.num_workers), self
+        samples = cost_terms.local_batch_sizes(placement, batch, self.data_shard)
+        if self.pp > 1 and self.num_microbatches is None:
+            count = choose_num_microbatches(self.schedule, self.pp, samples, _MICROBATCHES_PER_STAGE * self.pp)
+            resolved = replace(resolved, num_microbatches=count)
+        if min(samples) < (resolved.num_microbatches or 0):
+            raise StrategyError(
+                f"num_microbatches={resolved.num_microbatches} exceeds the {min(samples)} sample(s) of a data-parallel "
+                "rank.\n  give a larger batch, or fewer micro-batches"
+            )
+        if self.pp > 1 and not self.split_points and workload is not None:
+            chunks, device = self.pp * self.virtual_stages, placement.device(0)
+            points = balanced_split_points(workload, layout, chunks, device, compute_model, self.framework)
+            resolved = replace(resolved, split_points=points)
+        resolved.roles(placement.num_workers)
+        return resolved
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
+    ) -> Cost:
+        if self.framework == "eager" and (equivalent := self._unsharded_equivalent(placement.num_workers)):
+            return equivalent.cost(workload, placement, batch, compute_model)
+        layout = self.resolve_options(workload, placement, batch, compute_model).layout(placement.num_workers)
+        if self.replicate:
+            return composed_cost(self.replicate, workload, layout, placement, batch, compute_model, self.framework)
+        return layout_cost(workload, layout, placement, batch, compute_model, self.framework)
+
+    def _unsharded_equivalent(self, num_workers: int) -> Strategy | None:
+        """Return the data-parallel strategy that this layout amounts to, if it splits nothing."""
+        layout = self.layout(num_workers)
+        plain = replace(layout.default, reshard_after_forward=True) == BlockPlan() and self.pp == 1
+        if not plain or self.overrides or self.rank_order or self.param_dtype or self.reduce_dtype or self.replicate:
+            return None
+        return (Synchronous if num_workers > 1 else Single)(num_microbatches=layout.num_microbatches)
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        if equivalent := self._unsharded_equivalent(ctx.num_workers):
+            return equivalent.bind(ctx, task)
+        if ctx.meta:
+            return ReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
+        # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
+        from geartrain.distributed.parallel.apply.worker import ParallelWorker
+
+        return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if self._unsharded_equivalent(num_workers) is None and not isinstance(task, WorkloadTask):
+            from geartrain.distributed.parallel.apply.analysis import preflight
+
+            preflight(task, self.layout(num_workers), self.pp * self.virtual_stages)
+
+    def task_notes(self, task: Task) -> tuple[str, ...]:
+        if self.replicate is None or is_elementwise(self.replicate):
+            return ()
+        return (f"{self.replicate.name} treats each shard as a tensor of its own, so results can depend on the layout",)
+
+    @property
+    def cycle_steps(self) -> int:
+        return self.replicate.cycle_steps if self.replicate else 1
+
+    def equivalences(self) -> Sequence[Equivalence]:
+        return (
+            Equivalence(Parallel(), "equals", Synchronous()),
+            Equivalence(Parallel(dp_shard=2), "close", Synchronous(), num_workers=4),
+        )
+
+
+def check_virtual_stages(schedule: PipelineScheduleName, virtual_stages: int) -> None:
+    """Raise `StrategyError` unless exactly the interleaved schedule has several chunks per stage."""
+    if (virtual_stages > 1) != (schedule == "interleaved"):
+        raise StrategyError(
+            f"virtual_stages={virtual_stages} does not fit schedule={schedule}: an interleaved schedule has 2 or more "
+            "model chunks per stage, and the others have one"
+        )
+
+
+@lru_cache(maxsize=256)
+def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
+    sizes = {"cp": 1, "ep": options.ep, **options.degrees(num_workers)}
+    if sizes["dp_shard"] % options.ep:
+        raise StrategyError(
+            f"ep={options.ep} must divide dp_shard={sizes['dp_shard']}, whose ranks hold the experts.\n"
+            f"  give dp_shard={options.ep}, or a multiple of it"
+        )
+    sizes["dp_shard"] //= options.ep
+    default = BlockPlan(
+        param_shard=parse_axes(str(options.param_shard)),
+        grad_shard=parse_axes(str(options.grad_shard)),
+        optim_shard=parse_axes(str(options.optim_shard)),
+        tensor=("tp",),
+        context=("cp",),
+        expert=("ep",),
+        sequence_parallel=options.sequence_parallel,
+        vocab_parallel=options.vocab_parallel,
+        reshard_after_forward=options.reshard_after_forward,
+        activation_checkpoint=options.activation_checkpoint,
+        cpu_offload=options.cpu_offload,
+    )
+    layout = ParallelLayout(
+        mesh=tuple((axis, sizes[axis]) for axis in ("pp", "dp_replicate", "dp_shard", "ep", "cp", "tp")),
+        default=default,
+        overrides=parse_overrides(str(options.overrides), default) if options.overrides else (),
+        split_points=tuple(str(options.split_points).split("+")) if options.split_points else (),
+        schedule=options.schedule,
+        num_microbatches=options.num_microbatches or options.pp,
+        precision=MixedPrecision(param_dtype=options.param_dtype, reduce_dtype=options.reduce_dtype),
+        overlap=Overlap(prefetch=options.prefetch),
+        rank_order=parse_rank_order(str(options.rank_order)) if options.rank_order else None,
+    )
+    _check_combinations(options, layout)
+    return layout
+
+
+def _check_combinations(options: Parallel, layout: ParallelLayout) -> None:
+    if layout.split_points and layout.num_chunks != (expected := options.pp * options.virtual_stages):
+        raise StrategyError(f"pp x virtual_stages is {expected} chunks; give {expected - 1} split point(s)")
+    for plan in layout.plans:
+        if options.replicate and "dp_replicate" in (*plan.optim_shard, *plan.tensor, *plan.context, *plan.expert):
+            raise StrategyError("with replicate=, each replica is a whole model; do not shard over dp_replicate")
+        if layout.schedule == "zero_bubble" and plan.activation_checkpoint == "selective":
+            raise StrategyError(
+                "zero_bubble runs backward in two parts, but PyTorch can recompute a selective checkpoint only once.\n"
+                "  give activation_checkpoint=full, or schedule=1f1b"
+            )

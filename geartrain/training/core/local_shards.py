@@ -1,0 +1,83 @@
+"""Plain-tensor views of DTensor parameters, for code that treats this rank's shards as the whole model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.common.torch_compat.sharding import wrap_local_shard
+
+
+def is_dtensor(tensor: object) -> bool:
+    """Return whether `tensor` is a DTensor, without the slow import of that class."""
+    return hasattr(tensor, "device_mesh")
+
+
+def local_tensor(tensor: Any) -> Tensor:
+    """Return a detached view of this rank's shard, or of the tensor itself if it is not a DTensor."""
+    with torch.no_grad():
+        shard: Tensor = tensor.to_local() if is_dtensor(tensor) else tensor
+    return shard.detach()
+
+
+def placed_like(shard: Tensor, like: Any) -> Tensor:
+    """Return `shard` as a DTensor placed like `like`, or unchanged if `like` is not a DTensor."""
+    return wrap_local_shard(shard, like) if is_dtensor(like) else shard
+
+
+def set_local_grad(parameter: Tensor, shard: Tensor | None) -> None:
+    """Set this rank's shard of the gradient of `parameter`."""
+    parameter.grad = None if shard is None else placed_like(shard, parameter)
+
+
+class LocalShards:
+    """Ordinary parameters that share memory with this rank's shards of the given ones.
+
+    Attributes:
+        local: The stand-in of each parameter. One that is not a DTensor stands for itself.
+    """
+
+    def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
+        self._named = parameters
+        self.local = {
+            p: nn.Parameter(local_tensor(p), p.requires_grad) if is_dtensor(p) else p for p in parameters.values()
+        }
+
+    def pull(self) -> None:
+        """Point the stand-ins at the current shards and gradients. `fully_shard` may move shards in its first step."""
+        for parameter, local in self.local.items():
+            if local is not parameter:
+                local.data = local_tensor(parameter)
+                local.grad = None if parameter.grad is None else local_tensor(parameter.grad)
+
+    def push_gradients(self) -> None:
+        """Make the gradients of the stand-ins those of the parameters."""
+        for parameter, local in self.local.items():
+            if local is not parameter:
+                set_local_grad(parameter, local.grad)
+
+    def release_gradients(self) -> None:
+        """Drop the stand-ins' references to gradients."""
+        for parameter, local in self.local.items():
+            if local is not parameter:
+                local.grad = None
+
+    def as_module(self, buffers: Mapping[str, Tensor], device: torch.device) -> nn.Module:
+        """Return a tree of empty modules that holds the non-empty stand-ins and `buffers` under their names."""
+        root = nn.Module()
+        for name, tensor in {**{name: self.local[p] for name, p in self._named.items()}, **buffers}.items():
+            module, (*path, attribute) = root, name.split(".")
+            for child in path:
+                if not hasattr(module, child):
+                    module.add_module(child, nn.Module())
+                module = module.get_submodule(child)
+            if not isinstance(tensor, nn.Parameter):
+                module.register_buffer(attribute, tensor)
+            elif tensor.numel():
+                module.register_parameter(attribute, tensor)
+        if not any(parameter.requires_grad for parameter in root.parameters()):  # strategies expect at least one
+            root.register_parameter("unused", nn.Parameter(torch.zeros(1, device=device)))
+        return root

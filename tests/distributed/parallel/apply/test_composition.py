@@ -1,0 +1,70 @@
+"""Hook-based strategies across the replicas of a sharded model."""
+
+import pytest
+import torch
+from torch.distributed.fsdp import fully_shard
+
+import geartrain as gt
+from geartrain.strategies import parse
+from geartrain.training.checkpoint.files import latest_checkpoint
+from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.trainer import Trainer
+from tests.conformance.cases import SIMULATED
+from tests.conformance.harness import CLUSTER
+from tests.distributed.parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
+
+
+def test_diloco_over_fsdp_equals_diloco_over_unsharded_replicas():
+    recipe, diloco = Recipe.of("llama", steps=4, batch=4), gt.DiLoCo(period=2, outer_momentum=0.5)
+    strategy = parse("parallel:dp_shard=2,replicate=diloco:period=2:outer_momentum=0.5")
+    assert strategy == gt.Parallel(dp_shard=2, replicate=diloco) == parse(str(strategy))
+    assert_all_close(recipe.train(strategy, 4), recipe.train(diloco, 2)[0])
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("axis", ["dp_shard", "pp"])
+@pytest.mark.parametrize(
+    "text", ["local_sgd:period=2", "dpsgd", "pipe_sgd", "cocod_sgd:period=2", "local_sgd:warmup=2"]
+)
+def test_elementwise_strategy_ignores_sharding(text, axis):
+    recipe = mlp_recipe(residual_mlp, steps=4)
+    assert_all_close(recipe.train(gt.Parallel(**{axis: 2}, replicate=parse(text)), 4), recipe.train(text, 2)[0])
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("text", ["top_k:density=0.3", "qsgd", "powersgd", "gossipfl"])
+def test_lossy_strategy_keeps_tensor_parallel_copies_equal(text):
+    states = mlp_recipe(residual_mlp).train(gt.Parallel(tp=2, replicate=parse(text)), 4)
+    assert_all_close(states, states[0])
+
+
+def test_replicas_that_differ_resume_exactly(tmp_path):
+    def losses(steps, checkpoints):
+        strategy, task = gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=2)), mlp_recipe(residual_mlp).task()
+        trainer = Trainer(strategy=strategy, task=task, steps=steps, batch=8, checkpoints=checkpoints)
+        return [result["losses"] for result in SIMULATED.run(trainer, CLUSTER, workers=4).results]
+
+    expected = losses(5, CheckpointConfig(folder=tmp_path, every=3))
+    assert losses(5, CheckpointConfig(folder=tmp_path, resume=latest_checkpoint(tmp_path))) == expected
+
+
+@pytest.mark.parametrize("text", ["diloco:period=2", "ddp", "pipe_sgd", "dpsgd"])
+def test_attach_to_fully_shard_equals_unsharded_replicas(text):
+    def main(ctx):
+        shards = ctx.num_workers // 2
+        torch.manual_seed(ctx.rank // shards)
+        model = residual_mlp(2, width=5)
+        if shards > 1:
+            mesh = ctx.mesh(("site", 2), ("shard", shards))["shard"]
+            for module in (*model, model):
+                fully_shard(module, mesh=mesh)
+        with gt.attach(parse(text), model, torch.optim.AdamW(model.parameters(), 0.01, eps=1e-3), ctx) as optimizer:
+            for batch in torch.randn(4, 8, 5, generator=torch.Generator().manual_seed(0)):
+                optimizer.zero_grad()
+                model(batch.chunk(ctx.num_workers)[ctx.rank]).square().mean().backward()
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                optimizer.step()
+        return {name: value.full_tensor() if shards > 1 else value for name, value in model.state_dict().items()}
+
+    sharded, unsharded = (SIMULATED.run(main, CLUSTER, workers=workers).results for workers in (4, 2))
+    assert_all_close(sharded, unsharded[0])
