@@ -42,6 +42,7 @@ nav:
   - Plan a run: plan.md
   - Memory: memory.md
   - Device time: device-time.md
+  - Model parallelism: parallelism.md
   - The step graph: step-graph.md
   - Simulate your script: simulate.md
   - Emulate a cluster: emulate.md

@@ -69,7 +69,7 @@ def test_result_matches_plain_loop(strategy, tmp_path):
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("name", [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.is_runnable])
+@pytest.mark.parametrize("name", list(STRATEGY_REGISTRY))
 def test_returned_model_is_the_evaluated_one(name, tmp_path):
     """The second call resumes after the last step, as after a crash during the final evaluation."""
     options = {"strategy": name, "workers": 1 if name == "single" else 2, "batch": 32, "steps": 3, "out": tmp_path}

@@ -33,9 +33,11 @@ VARIANTS = {
     "fsdp": [
         "fsdp",
         "fsdp:reshard_after_forward=false",
-        "fsdp:dp_shard=2,prefetch=2",  # comm_dtype is tested separately
+        "fsdp:dp_shard=2,prefetch=2",
     ],
     "tensor_parallel": ["tensor_parallel", "tensor_parallel:tp=2"],
+    "megatron": ["megatron:num_microbatches=1"],
+    "parallel": ["parallel:dp_shard=0,grad_shard=off"],
     "pipeline": [
         "pipeline",
         "pipeline:pp=2,num_microbatches=4,schedule=gpipe",
@@ -186,10 +188,12 @@ EXEMPTIONS = {
         "same_history": "PyTorch's schedules exchange a number before their first step, after a resumption too",
         "meta": "PyTorch's schedules look at numbers as they warm up, so that on meta tensors others run; tested apart",
     },
-    "tensor_parallel": {"not_finite": "workers of a group have the same samples, so none has a loss of its own"},
     "switchml": {"one_process": "sums are of 32-bit integers, too coarse for its bound in float64; tested apart"},
 }
 """Checks that individual strategies skip, with reasons. Those implied by class attributes are not listed."""
+
+NEEDS_LINEAR_PAIRS = {"tensor_parallel"}
+"""Strategies that reject these tasks, which have no layers to split. Their own tests run the checks."""
 
 CONVERGENCE_STEPS = {"abs_sgd": 300, "dpsgd_hybrid": 300, "pipe_sgd": 300}
 """Steps to learn digits for strategies that converge slowly because stale gradients interact with momentum."""
@@ -213,11 +217,10 @@ REAL_VARIANTS = [
     "switchml:payload=16B,slots=4,timeout=30.0",  # a shorter timeout would retransmit on a busy host
     "spp:pp=2,schedule=1f1b,replicate=false",
     "fsdp",
-    "tensor_parallel",
     "pipeline",
 ]
 
-NATIVE_COLLECTIVE_STRATEGIES = {"fsdp", "pipeline", "tensor_parallel"}
+NATIVE_COLLECTIVE_STRATEGIES = {"fsdp", "pipeline"}
 """Strategies that always use the backend's collectives, whose algorithm we do not control."""
 
 
@@ -232,6 +235,8 @@ def check_applies(name: str, check: str) -> bool:
     kind = STRATEGY_REGISTRY[name].kind
     if check == "one_rank":
         return kind.matches_single_process and check not in EXEMPTIONS.get(name, ())
+    if name in NEEDS_LINEAR_PAIRS:
+        return False
     if check == "counted_bytes":
         return (
             kind().has_analytical_model
@@ -283,6 +288,7 @@ def variant_worker_cases(check: str, *workers: int) -> list[tuple[str, int]]:
 def equivalence_cases(*workers: int) -> list[tuple[Equivalence, int]]:
     """Return each declared equivalence paired with the worker counts for which it holds."""
     limits = [limit for entry in STRATEGY_REGISTRY.values() for limit in entry.kind().equivalences()]
+    limits = [limit for limit in limits if limit.special_case.name not in NEEDS_LINEAR_PAIRS]
     return [(limit, count) for limit in limits for count in workers if limit.num_workers in (None, count)]
 
 

@@ -140,7 +140,11 @@ def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
             assert mine["losses"] == pytest.approx(other["losses"][4:], rel=1e-4)
 
 
-RESIZABLE_STRATEGIES = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.on_resize != "refused"]
+RESIZABLE_STRATEGIES = [
+    name
+    for name, entry in STRATEGY_REGISTRY.items()
+    if entry.kind.on_resize != "refused" and check_applies(name, "resume")
+]
 
 
 @pytest.mark.matrix

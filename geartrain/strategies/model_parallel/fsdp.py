@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.layout import FloatDtype
+from geartrain.perf.layout import ActivationCheckpoint, FloatDtype
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.preset import ParallelPreset
@@ -41,6 +41,8 @@ class FSDP(ParallelPreset):
             reduce-scatters the gradients.
         cpu_offload: keep the shards of parameters, gradients and optimizer state in host memory and step the optimizer
             on the CPU, with PyTorch's `CPUOffloadPolicy`. It has no effect when training on CPUs.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step, for M bytes of parameters sharded across S workers: 2 M (S - 1)/S for all-gathers, M (S
@@ -87,6 +89,9 @@ class FSDP(ParallelPreset):
     tp: Count = 1
     num_microbatches: Count = 1
     cpu_offload: bool = False
+    sequence_parallel: bool = False
+    vocab_parallel: bool = False
+    activation_checkpoint: ActivationCheckpoint = "none"
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -37,6 +37,8 @@ class HSDP(FSDP):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: those of `fsdp` within a node of S workers, and 1/S of an all-reduce across nodes.

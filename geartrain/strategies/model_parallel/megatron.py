@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
+from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.preset import ParallelPreset
@@ -65,6 +66,7 @@ class Megatron(ParallelPreset):
     split_points: str | None = None
     sequence_parallel: bool = True
     vocab_parallel: bool = True
+    activation_checkpoint: ActivationCheckpoint = "none"
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {

@@ -10,7 +10,7 @@ from geartrain.distributed import cost_terms
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.graph.schedule_actions import choose_num_microbatches
-from geartrain.perf.layout import PipelineScheduleName
+from geartrain.perf.layout import ActivationCheckpoint, PipelineScheduleName
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.stages import as_block_chain
 from geartrain.strategies.data_parallel.single import Single
@@ -45,6 +45,8 @@ class Pipeline(ParallelPreset):
         tp: tensor-parallel degree within a stage, as in `tensor_parallel`; 1: off.
         fsdp: shard each stage's parameters and optimizer state across the pipelines, as the `fsdp` strategy does.
             Parameters are all-gathered once per step.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: its stage's output activations and their gradients, for all samples; between C
@@ -88,6 +90,9 @@ class Pipeline(ParallelPreset):
     split_points: str | None = None
     tp: Count = 1
     fsdp: bool = False
+    sequence_parallel: bool = False
+    vocab_parallel: bool = False
+    activation_checkpoint: ActivationCheckpoint = "none"
 
     def __post_init__(self) -> None:
         super().__post_init__()

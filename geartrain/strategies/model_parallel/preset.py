@@ -8,7 +8,6 @@ from typing import Any
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
-from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
@@ -26,8 +25,6 @@ class ParallelPreset(Strategy):
 
     on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
-
-    activation_checkpoint: ActivationCheckpoint = "none"
 
     @abstractmethod
     def parallel_options(self, num_workers: int) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
+from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.preset import ParallelPreset
@@ -69,6 +70,7 @@ class TensorParallel(ParallelPreset):
     sequence_parallel: bool = False
     vocab_parallel: bool = False
     num_microbatches: Count = 1
+    activation_checkpoint: ActivationCheckpoint = "none"
 
     def __post_init__(self) -> None:
         super().__post_init__()

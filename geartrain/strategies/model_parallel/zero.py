@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from geartrain.perf.layout import FloatDtype
+from geartrain.perf.layout import ActivationCheckpoint, FloatDtype
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
@@ -31,6 +31,8 @@ class ZeRO1(ParallelPreset):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: the traffic of `synchronous`, and 1/S of its optimizer state on S workers.
@@ -60,6 +62,9 @@ class ZeRO1(ParallelPreset):
     tp: Count = 1
     num_microbatches: Count = 1
     cpu_offload: bool = False
+    sequence_parallel: bool = False
+    vocab_parallel: bool = False
+    activation_checkpoint: ActivationCheckpoint = "none"
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {"param_shard": "off", "grad_shard": "off"}
@@ -85,6 +90,8 @@ class ZeRO2(ZeRO1):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: one all-gather of the model, and one reduce-scatter per micro-batch.
@@ -125,6 +132,8 @@ class ZeRO3(FSDP):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        sequence_parallel: also split the sequence over `tp` between attention and MLP.
+        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: those of `fsdp`.

@@ -19,10 +19,13 @@ from geartrain.perf.memory import peak_bytes_at
 from geartrain.perf.workload.tp_sharding import shard_workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing, with_master_weights
 from geartrain.strategies import parse
+from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import InfiniteLossTask
+from tests.conformance.test_conformance import assert_passed, checks
+from tests.distributed.parallel.reference import mlp_recipe, residual_mlp
 
 SIZES = {
     "gpt2": lambda: gpt2(GPT2Size(hidden_size=64, num_layers=2, num_heads=4, seq_len=32, vocab_size=100)),
@@ -131,9 +134,29 @@ def test_cost_model_matches_simulation(text):
     assert closed.messages_per_rank == simulated.messages_per_rank
 
 
+def test_conformance_checks_pass():
+    suite, strategy = (
+        checks(mlp_recipe(residual_mlp).task(max_grad_norm=None), 2, tolerance=1e-5),
+        parse("tensor_parallel"),
+    )
+    for check in (suite.check_single_process, suite.check_bytes, suite.check_resume):
+        assert_passed(check(strategy))
+    for equivalence in strategy.equivalences():
+        if equivalence.num_workers is None:
+            assert_passed(suite.check_equivalence(equivalence))
+
+
+class SplittableInfiniteLossTask(InfiniteLossTask):
+    def build_model(self, seed):
+        with fork_rng(seed):
+            return nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 2))
+
+
 def test_nonfinite_loss_stops_all_groups():
     """The loss becomes non-finite in the second group, on both of its workers."""
-    training = Trainer(strategy=parse("tensor_parallel:tp=2"), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6)
+    training = Trainer(
+        strategy=parse("tensor_parallel:tp=2"), task=SplittableInfiniteLossTask(rank=1, step=2), steps=5, batch=6
+    )
     ends = {}
 
     def main(ctx):
