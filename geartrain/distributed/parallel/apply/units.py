@@ -50,7 +50,7 @@ class LossModule(nn.Module):
 
 
 @dataclass
-class ParameterUnit:
+class ShardingUnit:
     """Parameters that are gathered and reduced together.
 
     Attributes:
@@ -83,7 +83,7 @@ def compute_dtypes(model: nn.Module, layout: ParallelLayout) -> dict[str, torch.
 
 def assign_units(
     model: nn.Module, trace: ForwardTrace, layout: ParallelLayout, experts: Mapping[str, Axes], unsynced: Axes
-) -> list[ParameterUnit]:
+) -> list[ShardingUnit]:
     """Return the units of the whole model: first those outside any block, then the others in execution order.
 
     Args:
@@ -92,7 +92,7 @@ def assign_units(
     """
     calls, cast = _self_contained_blocks(model, trace, layout), compute_dtypes(model, layout)
     expert_modules = {name.rpartition(".")[0] for name in experts}
-    units, kinds = dict[object, ParameterUnit](), dict[tuple[str | None, str], object]()
+    units, kinds = dict[object, ShardingUnit](), dict[tuple[str | None, str], object]()
     for name, parameter in model.named_parameters():
         module: str | None = enclosing_module(name, calls.keys() | expert_modules)
         plan, expert_axes = layout.plan_for(name), experts.get(name, ())
@@ -108,7 +108,7 @@ def assign_units(
         ):
             module, plan = None, BlockPlan()
         plan = _restrict_sharding(plan, summed, pipelined=layout.pp > 1)
-        unit = ParameterUnit(module, plan, split, without(summed, plan.optim_shard), calls.get(module or ""))
+        unit = ShardingUnit(module, plan, split, without(summed, plan.optim_shard), calls.get(module or ""))
         units.setdefault((module, split, summed), unit).names.append(name)
     order = {name: position for position, name in enumerate(calls)}
     return sorted(units.values(), key=lambda unit: order.get(enclosing_module(unit.module or "", calls), -1))
@@ -152,7 +152,7 @@ class ShardedModel:
         root: LossModule,
         slots: ParameterSlots,
         mesh: LayoutMesh,
-        units: Sequence[ParameterUnit],
+        units: Sequence[ShardingUnit],
         loaders: Mapping[str, WeightLoader],
     ) -> None:
         self._root: Any = root
@@ -160,7 +160,7 @@ class ShardedModel:
         self._param_dtype = TORCH_DTYPES[mesh.layout.precision.param_dtype]
         self._queue = ReductionQueue(mesh, TORCH_DTYPES[mesh.layout.precision.reduce_dtype])
         self._replicated = ReplicatedGradients(self._queue)
-        self._sharded: list[tuple[Any, ParameterUnit]] = []
+        self._sharded: list[tuple[Any, ShardingUnit]] = []
         self._gathers: list[UnitAllGather] = []
         self._used = set[Tensor]()
         self.order_checksum = 0
@@ -178,10 +178,10 @@ class ShardedModel:
         self._set_prefetch([module for module, _ in blocks])
         self._call_order = _FixedCallOrder(blocks, mesh.ctx.device)
 
-    def _uses_fsdp(self, unit: ParameterUnit) -> bool:
+    def _uses_fsdp(self, unit: ShardingUnit) -> bool:
         return unit.module is not None and bool(unit.plan.optim_shard or unit.plan.cpu_offload or self._param_dtype)
 
-    def _materialize(self, unit: ParameterUnit, loaders: Mapping[str, WeightLoader]) -> None:
+    def _materialize(self, unit: ShardingUnit, loaders: Mapping[str, WeightLoader]) -> None:
         if not self._uses_fsdp(unit):
             for name in unit.names:
                 self._load(name, loaders[name](), None)
@@ -212,7 +212,7 @@ class ShardedModel:
             value = DTensor.from_local(value, split_mesh or like.device_mesh, like.placements, run_check=False)
         self._slots[name] = value
 
-    def _fully_shard(self, unit: ParameterUnit, mesh: Any) -> Any:
+    def _fully_shard(self, unit: ShardingUnit, mesh: Any) -> Any:
         module = self._root.model.get_submodule(unit.module) if unit.module else self._root
         own, plan = {self._slots[name] for name in unit.names}, unit.plan
         master_dtype = next((parameter.dtype for parameter in own if parameter.requires_grad), None)
@@ -238,7 +238,7 @@ class ShardedModel:
         """Return whether a unit's parameters are freed between uses within a step."""
         return bool(plan.param_shard) or (plan.cpu_offload and not plan.optim_shard and self._mesh.layout.pp == 1)
 
-    def _add_replicated(self, unit: ParameterUnit) -> None:
+    def _add_replicated(self, unit: ShardingUnit) -> None:
         trained = [p for name in unit.names if (p := self.parameters.get(name)) is not None and p.requires_grad]
         for parameter in () if self._uses_fsdp(unit) else trained:
             parameter.register_hook(partial(self._on_gradient, parameter))
@@ -251,7 +251,7 @@ class ShardedModel:
         if gradient is not None:
             self._used.add(parameter)
 
-    def _before_reduction(self, unit: ParameterUnit, used: Sequence[Tensor]) -> None:
+    def _before_reduction(self, unit: ShardingUnit, used: Sequence[Tensor]) -> None:
         self._used.update(used)
         self.order_checksum = zlib.crc32(str(unit.module).encode(), self.order_checksum)
 
