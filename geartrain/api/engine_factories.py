@@ -8,6 +8,7 @@ from typing import Any
 
 from geartrain.api.run_config import ROOFLINE, RunConfig, distinct_local_batch_sizes, resolve_compute_model
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.platforms import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.units import format_time
 from geartrain.common.write import write_files_atomically
@@ -33,18 +34,30 @@ class RealEngineFactory:
     Args:
         timeout: Duration after which a run without progress is aborted. None means 8 s.
         max_restarts: Number of times the ranks may restart after one fails.
+        max_workers: Worker count of the largest run. Unless it has a GPU per worker, all runs and their single-worker
+            baselines use the CPU, so that their times are comparable.
     """
 
-    def __init__(self, timeout: str | None, max_restarts: int) -> None:
+    def __init__(self, timeout: str | None, max_restarts: int, max_workers: int) -> None:
         from geartrain.engines.launch.local import parse_timeout
 
+        require_posix("a run on real processes")
+        self._max_workers = max_workers
         check_int_range("--max-restarts", max_restarts, minimum=0)
         self._timeout, self._max_restarts = parse_timeout(timeout), max_restarts
 
     def __call__(self, cluster: Cluster) -> Engine:
-        from geartrain.engines.real.engine import RealEngine
+        from geartrain.engines.real.engine import RealEngine, has_gpu_per_worker
 
-        return RealEngine(timeout=self._timeout, max_restarts=self._max_restarts)
+        return RealEngine(None if has_gpu_per_worker(self._max_workers) else "cpu", self._timeout, self._max_restarts)
+
+    def report(self) -> list[str]:
+        """Return a note for the user if there are GPUs, but too few."""
+        from geartrain.engines.real.engine import has_gpu_per_worker
+
+        if has_gpu_per_worker(self._max_workers) or not has_gpu_per_worker(1):
+            return []
+        return [f"all runs used the CPU, because there are fewer GPUs than {self._max_workers} workers"]
 
     def compute_model_name(self, cluster: Cluster) -> str:
         return "real time"

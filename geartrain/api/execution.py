@@ -53,6 +53,6 @@ def run_grid_and_clean_up(grid: Grid, progress: ProgressReporter) -> Comparison:
     finally:
         if isinstance(engine_factory, EmulatedEngineFactory):
             engine_factory.close()
-    if isinstance(engine_factory, SimulatedEngineFactory | EmulatedEngineFactory):
+    if isinstance(engine_factory, RealEngineFactory | SimulatedEngineFactory | EmulatedEngineFactory):
         comparison.notes = engine_factory.report()
     return comparison

@@ -13,6 +13,7 @@ from geartrain.analysis.compare.grid import Grid
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.run_config import RunConfig
 from geartrain.common.errors import ConfigurationError, RunError, TaskError
+from geartrain.common.platforms import IS_POSIX
 from geartrain.common.read import track_input_files
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
 from geartrain.models.tasks.workload_cache import try_task_workload
@@ -160,7 +161,7 @@ def _num_parallel_jobs(run: RunConfig, options: GridOptions, model_bytes: int) -
     """Return how many runs to execute in parallel, assuming that each needs twice `model_bytes` of memory."""
     if options.jobs is not None:
         return options.jobs
-    return max_parallel_runs(2 * model_bytes) if run.engine == "simulated" else 1
+    return max_parallel_runs(2 * model_bytes) if run.engine == "simulated" and IS_POSIX else 1
 
 
 def _validate_and_size_models(run: RunConfig, task: Task, batches: Mapping[int, int], options: GridOptions) -> int:
@@ -207,7 +208,7 @@ def _make_engine_factory(
 ) -> RealEngineFactory | SimulatedEngineFactory | EmulatedEngineFactory:
     first = runs[0]
     if first.engine == "real":
-        return RealEngineFactory(options.timeout, options.max_restarts)
+        return RealEngineFactory(options.timeout, options.max_restarts, max(run.workers for run in runs))
     if first.engine == "emulated":
         return EmulatedEngineFactory(first.compute, options.timeout)
     return SimulatedEngineFactory(runs, options.out / TIMINGS_FILE if options.out else None, options.resume)

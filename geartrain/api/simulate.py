@@ -25,7 +25,7 @@ def simulate(
     module: bool = False,
     real_clock: bool = False,
     seed: int | None = None,
-    fake_cuda: bool | None = None,
+    fake_cuda: bool = True,
 ) -> ScriptRun:
     """Run a torchrun script on a simulated cluster and report where its time goes.
 
@@ -37,7 +37,7 @@ def simulate(
         module: Treat `script` as a module name, like `python -m`.
         real_clock: Let the script see real time instead of virtual time.
         seed: Seed for the ranks' RNG states, to reproduce a run. Default: a new seed each time.
-        fake_cuda: Give the script the cluster's GPUs, backed by the CPU. Default: on if this machine has no GPU.
+        fake_cuda: Give the script the cluster's GPUs, backed by the CPU. The host's GPUs are never used.
 
     Raises:
         ScriptError: If the script cannot be simulated.

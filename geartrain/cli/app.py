@@ -289,13 +289,13 @@ def simulate(
     ] = None,
     module: Module = False,
     fake_cuda: Annotated[
-        bool | None,
+        bool,
         typer.Option(
             "--fake-cuda/--no-fake-cuda",
-            help="Give the script the cluster's GPUs, computed on the CPU. Default: on if this machine has no GPU.",
+            help="Give the script the cluster's GPUs, computed on the CPU. The host's GPUs are never used.",
             show_default=False,
         ),
-    ] = None,
+    ] = True,
     as_json: Json = False,
 ) -> None:
     """Run a torchrun script on a simulated cluster, and show where its time goes.

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_size
@@ -60,6 +63,17 @@ def check_ranks(count: int, *, simulated: bool) -> None:
     check_memory(count * (_BYTES_PER_THREAD if simulated else _BYTES_PER_PROCESS), label, advice)
 
 
+def reserve_file_descriptors(count: int) -> None:
+    """Raise the soft limit on open files, which is only 256 on macOS, so that `count` more fit if possible."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = psutil.Process().num_fds() + count
+    if 0 <= soft < needed:
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
+
+
 def max_parallel_runs(nbytes: float) -> int:
     """Return how many runs of `nbytes` bytes each can run concurrently: one per core, if memory allows."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
@@ -73,13 +87,7 @@ def free_memory() -> int | None:
 
 
 def _memory_limits() -> Iterator[int]:
-    for line in _read_lines("/proc/meminfo"):
-        if line.startswith("MemAvailable:"):
-            yield 1024 * int(line.split()[1])
-            break
-    else:
-        if "SC_PHYS_PAGES" in os.sysconf_names:
-            yield os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    yield psutil.virtual_memory().available
     for folder in _cgroup_folders("memory"):
         limit = _read_limit(folder / "memory.max", folder / "memory.limit_in_bytes")
         used = _read_limit(folder / "memory.current", folder / "memory.usage_in_bytes")

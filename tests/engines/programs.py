@@ -238,7 +238,7 @@ class Unprintable(Exception):
 
 
 def return_unpicklable(ctx: Context) -> object:
-    return lambda: None
+    return (step for step in range(2))
 
 
 def long_run(ctx: Context) -> None:

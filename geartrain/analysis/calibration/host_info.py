@@ -7,6 +7,7 @@ import os
 import platform
 from dataclasses import dataclass
 
+import psutil
 import torch
 import torch.distributed as dist
 
@@ -39,10 +40,7 @@ class RankHostInfo:
 
 def collect_host_info(ctx: Context) -> RankHostInfo:
     """Return information about the host of this rank."""
-    try:
-        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    except (AttributeError, OSError, ValueError):
-        memory = 0
+    memory = psutil.virtual_memory().total
     return RankHostInfo(
         nodes=ctx.nodes,
         host=platform.node(),

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import datetime
 import math
-import os
 import platform
 import random
 import statistics
@@ -21,6 +20,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
+import psutil
 import torch
 from torch import Tensor
 
@@ -175,18 +175,11 @@ def _build_device(
     return Device(
         name=properties.name if properties else "cpu",
         flops={key.partition("/")[2]: fit.rate for key, fit in fits.items() if key.startswith("product/")},
-        memory=properties.total_memory if properties else _host_memory(),
+        memory=properties.total_memory if properties else psutil.virtual_memory().total,
         memory_bandwidth=nbytes / seconds,
         launch_overhead=overheads.between + overheads.launch,
         source=f"kernels of each class alone, torch {torch.__version__}",
     )
-
-
-def _host_memory() -> int:
-    try:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    except (AttributeError, OSError, ValueError):
-        return 8 << 30
 
 
 # --- grids ---------------------------------------------------------------------------------------------------------

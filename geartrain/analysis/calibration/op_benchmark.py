@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import mmap
 import os
-import resource
 import statistics
 import time
 from collections import deque
@@ -33,6 +32,7 @@ from geartrain.analysis.calibration.recording import (
     map_instances,
     record_step,
 )
+from geartrain.common.platforms import IS_POSIX
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
 from geartrain.strategies import parse
@@ -212,8 +212,12 @@ def time_call(
 
 
 def page_fault_count() -> int:
-    """Page faults of this thread so far."""
-    return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+    """Return the page faults so far: of this thread on Linux, of this process on macOS, and 0 on Windows."""
+    if not IS_POSIX:
+        return 0
+    import resource
+
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_minflt
 
 
 def measure_page_fault_time(clock: ClockFn = time.perf_counter) -> float:

@@ -8,7 +8,9 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 
+from geartrain.common.torch_compat.object_collectives import signed_object_collectives
 from geartrain.engines.base import Engine
+from geartrain.engines.launch.authentication import derive_key, load_secret
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.log import RunRecord
 from geartrain.training.core.context import Context
@@ -86,11 +88,12 @@ class LauncherBenchmarkRunner(BenchmarkRunner):
     """Runs benchmarks inside a job started by a launcher such as torchrun; this process is one rank."""
 
     def __init__(self, ctx: Context) -> None:
-        self._ctx = ctx
+        self._ctx, self._signing_key = ctx, derive_key(load_secret(), "calibration")
         self.engine, self.num_ranks, self.exact = "real", ctx.num_workers, False
         self.is_main_process, self.is_local, self.has_shaped_links = ctx.rank == 0, False, False
 
     def run(self, program: BenchmarkProgram) -> list[Any]:
         results: list[Any] = [None] * self.num_ranks
-        dist.all_gather_object(results, program(self._ctx), group=self._ctx.workers)
+        with signed_object_collectives(self._signing_key):
+            dist.all_gather_object(results, program(self._ctx), group=self._ctx.workers)
         return results

@@ -7,24 +7,26 @@ that it cannot write into a folder that another process has resumed.
 
 from __future__ import annotations
 
-import gc
 import multiprocessing
 import os
-import queue
+import pickle
 import signal
 import sys
-import threading
-import warnings
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING, Any, NoReturn
 
+import cloudpickle
 import torch
 
 from geartrain.analysis.compare.cell import CellResult
 from geartrain.analysis.compare.grid import Grid
 from geartrain.analysis.compare.runs import GridRun, GridRunOutcome, execute_run
+from geartrain.engines.launch.children import GRACE_PERIOD, ChildProcess, stop_processes
+from geartrain.engines.simulated.isolation import can_fork, spawn_without_gpus
 
 if TYPE_CHECKING:
     from geartrain.perf.trace.progress import ProgressReporter
@@ -43,14 +45,14 @@ def run_in_processes(
     workers: list[_PoolWorker] = []
     try:
         for _ in range(min(grid.jobs, len(runs))):
-            workers.append(_PoolWorker(grid, workers))
+            workers.append(_PoolWorker(grid))
         for worker in workers:
             _submit_next(worker, pending, workers, progress)
         while busy := [worker for worker in workers if worker.run]:
             for worker in _wait_ready(busy):
                 run, outcome = worker.receive_outcome()
                 if worker.crashed:
-                    workers[workers.index(worker)] = worker = _PoolWorker(grid, workers)
+                    workers[workers.index(worker)] = worker = _PoolWorker(grid)
                 _submit_next(worker, pending, workers, progress)
                 yield run, outcome
     except KeyboardInterrupt:
@@ -78,7 +80,7 @@ def _stop(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun, GridRunOutc
     """Stop all busy workers and yield their partial results."""
     busy = [worker for worker in workers if worker.run]
     for worker in busy:
-        worker.process.terminate()
+        worker.process.send_signal(signal.SIGTERM)
     while busy and (ready := _wait_ready(busy, _STOP_TIMEOUT)):
         for worker in ready:
             run, outcome = worker.receive_outcome()
@@ -90,32 +92,26 @@ def _stop(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun, GridRunOutc
 class _PoolWorker:
     """A child process that executes runs one at a time.
 
-    Args:
-        others: Workers that already exist.
-
     Attributes:
         run: The run in progress, or None if idle.
         crashed: Whether the process exited during a run.
     """
 
-    def __init__(self, grid: Grid, others: Sequence[_PoolWorker]) -> None:
-        # A process that has used a GPU, or macOS's libraries, cannot be forked.
-        forked = sys.platform == "linux" and not torch.cuda.is_initialized()
-        context: Any = multiprocessing.get_context("fork" if forked else "spawn")
-        self.connection, child_end = context.Pipe()
-        inherited = [self.connection, *(worker.connection for worker in others)] if forked else None
-        self.process = context.Process(target=_worker_main, args=(grid, child_end, inherited))
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # the child does not use the progress bar's thread
-            self.process.start()
-        child_end.close()
+    def __init__(self, grid: Grid) -> None:
+        self.connection, child_end = multiprocessing.Pipe()
+        forked = can_fork()
+        self._dumps = (
+            pickle.dumps if forked else cloudpickle.dumps
+        )  # A new interpreter lacks the classes of `__main__`.
+        main = partial(_worker_main, grid, self._dumps)
+        self.process = ChildProcess("fork", main, child_end) if forked else spawn_without_gpus(main, child_end)
         self.run: GridRun | None = None
         self.crashed = False
         self._grid = grid
 
     def submit(self, run: GridRun) -> None:
         self.run = run
-        self.connection.send(run)
+        self.connection.send_bytes(self._dumps(run))
 
     def receive_outcome(self) -> tuple[GridRun, GridRunOutcome]:
         """Wait for the current run and return it with its outcome."""
@@ -125,8 +121,7 @@ class _PoolWorker:
             reply = self.connection.recv()
         except (EOFError, OSError):
             self.crashed = True
-            self.process.join(1.0)
-            reply = f"its process exited unexpectedly, with status {self.process.exitcode}"
+            reply = f"its process exited unexpectedly, with status {self.process.wait(1.0)}"
         if isinstance(reply, str):
             return run, None if run.is_baseline else _failed_result(self._grid, run, reply)
         outcome: GridRunOutcome = reply[0]
@@ -134,12 +129,11 @@ class _PoolWorker:
 
     def close(self) -> None:
         """Shut down the process, killing it if it is still busy."""
-        if self.run is None and not self.crashed:
-            self.connection.send(None)
-            self.process.join(5.0)
-        if self.process.is_alive():
-            self.process.kill()
-            self.process.join()
+        if self.run is None:
+            with suppress(OSError):
+                self.connection.send(None)
+            self.process.wait(GRACE_PERIOD)
+        stop_processes([self.process], grace=0)
         self.connection.close()
 
 
@@ -147,48 +141,27 @@ def _failed_result(grid: Grid, run: GridRun, error: str) -> CellResult:
     return CellResult(cell=run.cell, engine=grid.engine_name, metrics={}, error=error)
 
 
-def _worker_main(grid: Grid, connection: Connection, inherited: Sequence[Connection] | None) -> None:
-    """Execute the runs received on `connection` until None arrives.
-
-    Args:
-        inherited: The parent's pipe ends, if this process was forked.
-    """
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+def _worker_main(grid: Grid, dumps: Callable[[Any], bytes], connection: Connection) -> None:
+    """Execute the runs received on `connection` until None arrives."""
     signal.signal(signal.SIGTERM, _interrupt)
-
-    if inherited is not None:
-        _reset_after_fork(inherited)
-    inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    threading.Thread(target=_receive, args=(connection, inbox), daemon=True).start()
+    _reset_after_fork()
     try:
-        while (run := inbox.get()) is not None:
+        while (run := connection.recv()) is not None:
             try:
                 reply: Any = (execute_run(grid, run),)
             except Exception as error:
                 reply = f"{type(error).__name__}: {error}"
-            connection.send(reply)
-    except KeyboardInterrupt:
+            connection.send_bytes(dumps(reply))
+    except (KeyboardInterrupt, EOFError):
         return
 
 
-def _reset_after_fork(inherited: Sequence[Connection]) -> None:
+def _reset_after_fork() -> None:
     """Release state inherited from the parent and its threads."""
-    for connection in inherited:
-        connection.close()  # otherwise the parent's death would not cause EOF
-    gc.freeze()  # a collection would write to every object, and so copy all memory that the processes share
     torch.set_num_threads(1)  # the parent's thread pool does not survive the fork
     for name, fd in (("stdout", 1), ("stderr", 2)):  # a thread may have been writing, and so locked the old ones
         if getattr(sys, name) is not None:
             setattr(sys, name, os.fdopen(fd, "w", errors="backslashreplace", closefd=False))
-
-
-def _receive(connection: Connection, inbox: queue.SimpleQueue[Any]) -> None:
-    """Forward the parent's messages to `inbox`, and exit the process if the parent dies."""
-    try:
-        while True:
-            inbox.put(connection.recv())
-    except (EOFError, OSError):
-        os._exit(1)
 
 
 def _interrupt(signum: int, frame: Any) -> NoReturn:

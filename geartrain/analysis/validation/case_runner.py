@@ -29,8 +29,9 @@ import os
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -44,7 +45,6 @@ from geartrain.common.errors import ConfigurationError, OutputError, RunError
 from geartrain.common.usercode.trust import named_by_data
 from geartrain.common.write import report_write_errors, write_files_atomically
 from geartrain.engines.base import Engine
-from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks import get_task
@@ -58,6 +58,9 @@ from geartrain.perf.trace.means import mean_step
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
+
+if TYPE_CHECKING:
+    from geartrain.engines.emulated.engine import EmulatedEngine
 
 PHASES = ("step_time", "compute", "exposed_communication", "wait")
 CELLS_DIR, RUNS_DIR = "cells", "runs"
@@ -156,13 +159,19 @@ class CaseRunner:
 
     def __init__(self, out: Path | None, resume: bool = False) -> None:
         self._out, self._resume = out, resume
-        self._emulated = EmulatedEngine(ROOFLINE)
         self._small_collective_times: dict[tuple[Cluster, int], float] = {}
         self._models: dict[tuple[str, int], ComputeModel] = {}
 
     def close(self) -> None:
         """Tear down the emulated networks."""
-        self._emulated.close()
+        if "_emulated" in vars(self):
+            self._emulated.close()
+
+    @cached_property
+    def _emulated(self) -> EmulatedEngine:
+        from geartrain.engines.emulated.engine import EmulatedEngine  # Linux only
+
+        return EmulatedEngine(ROOFLINE)
 
     def load_saved(self, case: ValidationCase) -> CaseOutcome | None:
         """Return the saved outcome of `case` when resuming, or None if it must be run."""
@@ -367,6 +376,8 @@ def unavailable_reason(engine: str) -> str | None:
     if engine == "real":
         return None
     try:
+        from geartrain.engines.emulated.engine import EmulatedEngine
+
         EmulatedEngine().run(time_small_all_reduces, load_cluster(_PROBE_CLUSTER), workers=2)
     except ConfigurationError as error:
         return str(error)

@@ -44,13 +44,13 @@ def _single_process_launch() -> LaunchEnv:
 def _nodes_table(findings: DoctorReport) -> Table:
     table = Table("machine", "listens on", "clock", "CUDA devices", "versions", box=None, pad_edge=False)
     for machine in findings.machines:
-        clock_offset = f"{'+' if machine.ahead > 0 else '-'}{format_time(abs(machine.ahead))}"
+        clock_offset = f"{'+' if machine.clock_offset > 0 else '-'}{format_time(abs(machine.clock_offset))}"
         versions = ", ".join(f"{name} {version}" for name, version in machine.versions.items())
         interface = f"{machine.gloo_interface} {machine.address}"
         table.add_row(
             machine.name,
             interface,
-            clock_offset if abs(machine.ahead) > _CLOCK_TOLERANCE else "same",
+            clock_offset if abs(machine.clock_offset) > _CLOCK_TOLERANCE else "same",
             str(len(machine.devices)),
             versions,
         )

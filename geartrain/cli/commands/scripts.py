@@ -30,7 +30,7 @@ def simulate(
     real_clock: bool,
     seed: int | None,
     module: bool,
-    fake_cuda: bool | None,
+    fake_cuda: bool,
     trace: Path | None,
     as_json: bool,
 ) -> int:

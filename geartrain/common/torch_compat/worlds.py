@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch._C import _distributed_c10d as _stubs
 from torch._C._distributed_c10d import (
-    HashStore,
     PrefixStore,
 )
 from torch._C._distributed_c10d import Store as Store
@@ -348,7 +349,11 @@ def default_store() -> Any:
 
 def make_local_store() -> Any:
     """Return a new in-process key-value store."""
-    return HashStore()
+    if hasattr(core, "HashStore"):
+        return core.HashStore()
+    descriptor, path = tempfile.mkstemp(prefix="geartrain-store-")  # Windows builds have no HashStore.
+    os.close(descriptor)
+    return core.FileStore(path, 1)
 
 
 def make_gloo_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAULT_TIMEOUT) -> dist.ProcessGroup:

@@ -42,7 +42,7 @@ class DoctorReport:
         return find_problems(self.machines, self.unreachable, self.bandwidths)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the report as a JSON-compatible dict, with measured bandwidths in bytes/s."""
+        """Return the report as a JSON-compatible dict, with all bandwidths in bytes/s."""
         return {
             "processes": self.launch_info.env.size,
             "launcher": self.launch_info.env.launcher,
@@ -77,7 +77,9 @@ class _MachineCheck:
         self._num_machines = launch_info.num_machines
 
     def run(self) -> DoctorReport | None:
-        machine = replace(inspect_machine(self._launch_info, self._requested_interface), ahead=self._clock_offset())
+        machine = replace(
+            inspect_machine(self._launch_info, self._requested_interface), clock_offset=self._clock_offset()
+        )
         with ProbeServer(machine.address) as listener:
             endpoints = [
                 ProbeEndpoint(*endpoint)

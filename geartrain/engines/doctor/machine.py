@@ -8,10 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import torch
 
 from geartrain import __version__
-from geartrain.engines.launch.hosts import LaunchTopology, find_peer_interface, ipv4_interfaces
+from geartrain.engines.launch.hosts import LaunchTopology, find_peer_interface
+from geartrain.engines.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
 
 INTERFACE_ENV_VAR = "GLOO_SOCKET_IFNAME"
 
@@ -24,28 +26,28 @@ class MachineInfo:
         name: Hostname.
         interfaces: IPv4 address of each interface that has one.
         default: The interface that routes to the other machines, or "" if there is none.
-        asked: The interface named in GLOO_SOCKET_IFNAME, or "".
-        rates: Reported speed of each interface in bits/s, where known.
+        requested_interface: The interface named in GLOO_SOCKET_IFNAME, or "".
+        link_bandwidths: Reported speed of each interface in bytes/s, where known.
         ports: First and last ephemeral port.
         versions: Versions of the software that must match on all machines.
         devices: Names of the visible CUDA devices.
-        ahead: Seconds by which its clock is ahead of the first machine's.
+        clock_offset: Seconds by which its clock is ahead of the first machine's.
     """
 
     name: str
     interfaces: Mapping[str, str]
     default: str
-    asked: str
-    rates: Mapping[str, float]
+    requested_interface: str
+    link_bandwidths: Mapping[str, float]
     ports: tuple[int, int]
     versions: Mapping[str, str]
     devices: tuple[str, ...]
-    ahead: float = 0.0
+    clock_offset: float = 0.0
 
     @property
     def gloo_interface(self) -> str:
         """The interface on which gloo listens."""
-        return self.asked if self.asked in self.interfaces else self.default
+        return self.requested_interface if self.requested_interface in self.interfaces else self.default
 
     @property
     def address(self) -> str:
@@ -56,13 +58,13 @@ class MachineInfo:
 def inspect_machine(launch_info: LaunchTopology, requested: str) -> MachineInfo:
     """Describe this machine. `requested` is the user's GLOO_SOCKET_IFNAME, before any default is set."""
     addresses = ipv4_interfaces()
-    default = (find_peer_interface(launch_info) if launch_info.num_machines > 1 else "lo") or ""
+    default = (find_peer_interface(launch_info) if launch_info.num_machines > 1 else LOOPBACK_INTERFACE) or ""
     return MachineInfo(
         name=launch_info.host_infos[launch_info.env.rank].name,
         interfaces=addresses,
         default=default,
-        asked=requested,
-        rates={name: speed for name in addresses if (speed := _link_speed(name))},
+        requested_interface=requested,
+        link_bandwidths={name: speed for name in addresses if (speed := _link_bandwidth(name))},
         ports=_ephemeral_ports(),
         versions=_versions(),
         devices=tuple(torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())),
@@ -76,12 +78,10 @@ def _versions() -> dict[str, str]:
     return versions
 
 
-def _link_speed(interface: str) -> float:
-    """Return an interface's speed in bits/s, or 0 if unknown, as for many virtual interfaces."""
-    try:
-        return max(0.0, 1e6 * int(Path("/sys/class/net", interface, "speed").read_text()))
-    except (OSError, ValueError):
-        return 0.0
+def _link_bandwidth(interface: str) -> float:
+    """Return an interface's speed in bytes/s, or 0 if unknown, as for many virtual interfaces."""
+    stats = psutil.net_if_stats().get(interface)
+    return stats.speed * 1e6 / 8 if stats else 0.0
 
 
 def _ephemeral_ports() -> tuple[int, int]:

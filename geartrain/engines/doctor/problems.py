@@ -58,7 +58,7 @@ def _machines_on_wrong_interface(
 def _interface_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tuple[int, int], str]) -> Iterator[str]:
     misconfigured = _machines_on_wrong_interface(machines, unreachable)
     for index, machine in enumerate(machines):
-        if machine.asked and machine.asked not in machine.interfaces:
+        if machine.requested_interface and machine.requested_interface not in machine.interfaces:
             available = ", ".join(f"{name} ({address})" for name, address in machine.interfaces.items())
             reason = f"it has none of that name with an address, but {available}"
         elif index in misconfigured:
@@ -66,7 +66,7 @@ def _interface_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tu
         else:
             continue
         yield (
-            f"{machine.name}: wrong interface: {INTERFACE_ENV_VAR}={machine.asked}, but {reason}.\n"
+            f"{machine.name}: wrong interface: {INTERFACE_ENV_VAR}={machine.requested_interface}, but {reason}.\n"
             f"  set {INTERFACE_ENV_VAR}={machine.default}, or leave it unset"
         )
 
@@ -128,10 +128,10 @@ def _version_problems(machines: Sequence[MachineInfo]) -> Iterator[str]:
 
 def _clock_problems(machines: Sequence[MachineInfo]) -> Iterator[str]:
     for machine in machines:
-        if abs(machine.ahead) > _MAX_CLOCK_SKEW:
-            direction = "ahead of" if machine.ahead > 0 else "behind"
+        if abs(machine.clock_offset) > _MAX_CLOCK_SKEW:
+            direction = "ahead of" if machine.clock_offset > 0 else "behind"
             yield (
-                f"{machine.name}: its clock is {format_time(abs(machine.ahead))} "
+                f"{machine.name}: its clock is {format_time(abs(machine.clock_offset))} "
                 f"{direction} that of {machines[0].name}.\n"
                 "  let NTP set both, or times in logs and of files do not fit together"
             )

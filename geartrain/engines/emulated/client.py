@@ -29,7 +29,9 @@ from geartrain.engines.emulated.messages import (
 from geartrain.engines.emulated.namespaces import Privilege
 from geartrain.engines.emulated.network import NetworkInfo
 from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.engines.launch.children import fresh_interpreter
 from geartrain.engines.launch.cleanup import RUN_ID_ENV, remove_stale
+from geartrain.engines.launch.signals import SignalReceived
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
 _THREAD_COUNT_VARS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
@@ -125,7 +127,7 @@ class SupervisorClient:
             except (KeyboardInterrupt, SignalReceived) as error:
                 if interrupted is not None:
                     raise
-                interrupted = error.name if isinstance(error, SignalReceived) else "SIGINT"
+                interrupted = str(error) if isinstance(error, SignalReceived) else "SIGINT"
                 self._control.send(StopChildrenRequest())
 
     def _request(self, request: object) -> Any:
@@ -174,20 +176,9 @@ class SupervisorClient:
 
 def spawn_preparation_data() -> dict[str, Any]:
     """Return the data that `multiprocessing.spawn.prepare` needs to unpickle this process's objects."""
-    data: dict[str, Any] = spawn.get_preparation_data(process.current_process().name)
+    with fresh_interpreter():
+        data: dict[str, Any] = spawn.get_preparation_data(process.current_process().name)
     return {name: bytes(value) if name == "authkey" else value for name, value in data.items()}
-
-
-class SignalReceived(BaseException):
-    """Raised when the process receives a termination signal.
-
-    Args:
-        name: Name of the signal, e.g. "SIGTERM".
-    """
-
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self.name = name
 
 
 _supervisors: dict[tuple[int, tuple[str, ...]], SupervisorClient] = {}

@@ -6,6 +6,8 @@ import os
 import time
 from typing import NamedTuple
 
+import psutil
+
 
 class NicTraffic(NamedTuple):
     """Bytes and packets sent and received. An offloaded segment counts its headers only once."""
@@ -20,20 +22,19 @@ class CpuUsageCounter:
     """Measures host CPU utilization. Near 100%, timings reflect the host and not the network."""
 
     def __init__(self) -> None:
-        self._start_time, self._start_ticks = time.monotonic(), _read_cpu_ticks()
+        self._start_time, self._start_cpu_times = time.monotonic(), _read_cpu_times()
 
     def read(self) -> tuple[float, float]:
         """Return the seconds since creation and the mean utilization of all cores in that time."""
-        (busy, total), (busy_before, total_before) = _read_cpu_ticks(), self._start_ticks
-        return time.monotonic() - self._start_time, (busy - busy_before) / max(total - total_before, 1)
+        (busy, total), (busy_before, total_before) = _read_cpu_times(), self._start_cpu_times
+        return time.monotonic() - self._start_time, (busy - busy_before) / max(total - total_before, 0.01)
 
 
-def _read_cpu_ticks() -> tuple[int, int]:
-    """Return (busy, total) CPU ticks since boot, summed over all cores."""
-    with open("/proc/stat", encoding="ascii") as file:
-        numbers = [int(text) for text in file.readline().split()[1:9]]
-    idle = numbers[3] + numbers[4]
-    return sum(numbers) - idle, sum(numbers)
+def _read_cpu_times() -> tuple[float, float]:
+    """Return (busy, total) CPU seconds since boot, summed over all cores."""
+    times = psutil.cpu_times()
+    total = sum(times) - times.guest - times.guest_nice  # Guest time is part of user time.
+    return total - times.idle - times.iowait, total
 
 
 class NicCounter:

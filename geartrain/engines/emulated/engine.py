@@ -23,7 +23,8 @@ from geartrain.engines.emulated.network_plan import EmulatedLink, NetworkPlan, m
 from geartrain.engines.emulated.rank import EmulatedProgram, EmulatedRankConfig
 from geartrain.engines.emulated.spawn import StartMethod, check_start_method, make_children, output_descriptors
 from geartrain.engines.launch.attempts import RestartTracker
-from geartrain.engines.launch.local import DEFAULT_TIMEOUT, FORK_SERVER, GRACE_PERIOD, PRELOAD, TRAINING_MODULES, launch
+from geartrain.engines.launch.children import GRACE_PERIOD
+from geartrain.engines.launch.local import DEFAULT_TIMEOUT, FORK_SERVER, PRELOAD, TRAINING_MODULES, launch
 from geartrain.engines.launch.outcome import LaunchOutcome
 from geartrain.engines.launch.rank_process import LaunchProgram, RankJob
 from geartrain.engines.launch.signals import raise_on_signals
@@ -182,7 +183,7 @@ def _run_processes(
     sys.stderr.flush()
     with ExitStack() as stack:
         descriptors = stack.enter_context(output_descriptors(len(job.roles), prefix_output))
-        stack.enter_context(raise_on_signals(client.SignalReceived))
+        stack.enter_context(raise_on_signals())
         # Auxiliary processes go last, so that the indices of the others equal their ranks.
         children = sorted(
             make_children(network, placement, job, prefix_output, start_method), key=lambda child: child.auxiliary

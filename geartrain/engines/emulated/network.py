@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from multiprocessing import Pipe
+from multiprocessing import Pipe, parent_process
 from multiprocessing.connection import Connection
 from typing import Any, Literal
 
@@ -27,7 +27,7 @@ from geartrain.engines.emulated.namespaces import (
 from geartrain.engines.emulated.network_plan import CORE_SWITCH, SWITCH_ADDRESS, EmulatedLink, NetworkPlan, ShapedPath
 from geartrain.engines.emulated.probe import PingResult, ping
 from geartrain.engines.emulated.relay import MAX_RELAY_BANDWIDTH, DelayRelay, RelayDirection, open_tap
-from geartrain.engines.launch.linux import die_with_parent
+from geartrain.engines.launch.children import ChildProcess, stop_processes
 from geartrain.perf.cluster.fault_schedule import LinkState
 
 PREFIX_LENGTH = 16
@@ -74,7 +74,7 @@ class EmulatedNetwork:
             host.name: self._switch_netns if host.name == CORE_SWITCH else create_netns() for host in plan.hosts
         }
         self._bridges: dict[str, int] = {}
-        self._relay: tuple[int, Connection] | None = None
+        self._relay: tuple[ChildProcess, Connection] | None = None
         self._delay_method = self._choose_delay()
         self._interface_pairs = [(f"{tag}-{index}a", f"{tag}-{index}b") for index in range(len(plan.edges))]
         try:
@@ -132,10 +132,10 @@ class EmulatedNetwork:
     def close(self) -> None:
         """Release the network. The kernel removes each namespace and its devices once it is unused."""
         if self._relay is not None:
-            pid, control = self._relay
+            relay, control = self._relay
             control.close()
-            os.waitpid(pid, 0)
-            RELAY_PIDS.discard(pid)
+            stop_processes([relay], grace=0)
+            RELAY_PIDS.discard(relay.pid)
             self._relay = None
         for fd in {self._switch_netns, *self._host_netns.values()}:
             os.close(fd)
@@ -230,22 +230,25 @@ class EmulatedNetwork:
     def _start_relay(self, taps: list[tuple[EmulatedLink, int, int]]) -> None:
         directions = [d for _, end, bridge in taps for d in (RelayDirection(end, bridge), RelayDirection(bridge, end))]
         parent_end, relay_end = Pipe()
-        supervisor_pid = os.getpid()
-        pid = os.fork()
-        if pid == 0:
+
+        def run_relay(control: Connection) -> None:
+            supervisor = parent_process()
+            assert supervisor is not None
+            # The relay must not keep namespaces (except via its taps) or other connections open.
+            _close_all_but(
+                {0, 1, 2, supervisor.sentinel, control.fileno(), *(tap for _, *ends in taps for tap in ends)}
+            )
             try:
-                die_with_parent(supervisor_pid)
-                # The relay must not keep namespaces (except via its taps) or other connections open.
-                _close_all_but({0, 1, 2, relay_end.fileno(), *(tap for _, *ends in taps for tap in ends)})
-                DelayRelay(directions, relay_end).run()
+                DelayRelay(directions, control).run()
             finally:
                 os._exit(0)
-        relay_end.close()
+
+        relay = ChildProcess("fork", run_relay, relay_end)
         for _, end, bridge in taps:
             os.close(end)
             os.close(bridge)
-        RELAY_PIDS.add(pid)
-        self._relay = pid, parent_end
+        RELAY_PIDS.add(relay.pid)
+        self._relay = relay, parent_end
         base_delay = self._measure_base_delay()
         parent_end.send(("hold", [delay for edge, *_ in taps for delay in _relay_delays(edge, base_delay)]))
         parent_end.recv()

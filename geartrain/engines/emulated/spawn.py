@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, NoReturn
+from typing import Literal, NoReturn
 
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -29,7 +29,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated.client import NetworkHandle, spawn_preparation_data
 from geartrain.engines.emulated.messages import ChildSpec
 from geartrain.engines.emulated.rank import serve_store
-from geartrain.engines.launch.local import GRACE_PERIOD
+from geartrain.engines.launch.children import GRACE_PERIOD
+from geartrain.engines.launch.environment import make_torchrun_env
 from geartrain.engines.launch.rank_process import RankJob, run_rank
 from geartrain.perf.cluster.placement import Placement
 
@@ -75,30 +76,8 @@ def make_children(
             agent = TorchrunAgent(job, rank, master, port, address, network.info.interfaces[host], tuple(sys.path))
             yield ChildSpec(host, {}, pickle.dumps(agent.run), output)
         else:
-            variables = {**_torchrun_environment(placement, rank), "MASTER_ADDR": master, "MASTER_PORT": port}
-            environ = {name: str(value) for name, value in variables.items()}
-            environ["TORCHELASTIC_RUN_ID"] = Path(job.folder).name
+            environ = make_torchrun_env(rank, placement.nodes, address=master, port=port, run_id=Path(job.folder).name)
             yield ChildSpec(host, environ, pickle.dumps(partial(run_rank, job)), output)
-
-
-def _torchrun_environment(placement: Placement, rank: int) -> dict[str, Any]:
-    """Return the environment variables that torchrun would set for `rank`."""
-    nodes = list(dict.fromkeys(placement.nodes))
-    node_ranks = [other for other, node in enumerate(placement.nodes) if node == placement.node(rank)]
-    return {
-        "RANK": rank,
-        "LOCAL_RANK": node_ranks.index(rank),
-        "WORLD_SIZE": placement.num_ranks,
-        "LOCAL_WORLD_SIZE": len(node_ranks),
-        "GROUP_RANK": nodes.index(placement.node(rank)),
-        "GROUP_WORLD_SIZE": len(nodes),
-        "ROLE_RANK": rank,
-        "ROLE_WORLD_SIZE": placement.num_ranks,
-        "ROLE_NAME": "default",
-        "TORCHELASTIC_USE_AGENT_STORE": True,
-        "TORCHELASTIC_RESTART_COUNT": 0,
-        "TORCHELASTIC_MAX_RESTARTS": 0,
-    }
 
 
 @dataclass(frozen=True)

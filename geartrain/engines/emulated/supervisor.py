@@ -20,13 +20,14 @@ import signal
 import socket
 import sys
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from multiprocessing import spawn
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, NoReturn
+
+import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated import start_signal
@@ -44,8 +45,9 @@ from geartrain.engines.emulated.messages import (
 from geartrain.engines.emulated.namespaces import configure_current_netns, unshare_netns
 from geartrain.engines.emulated.network import RELAY_PIDS, EmulatedNetwork
 from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.engines.launch.children import ChildProcess, stop_processes
 from geartrain.engines.launch.cleanup import ProcessIdentity, kill_run_processes, register_run, remove_run_folders
-from geartrain.engines.launch.linux import adopt_orphans, die_with_parent
+from geartrain.engines.launch.linux import adopt_orphans
 
 _MAX_CACHED_NETWORKS = 8  # heuristic
 
@@ -132,8 +134,8 @@ class _SupervisedRun:
         self._failed: dict[int, int] = {}
         self._start_traffic: dict[str, tuple[int, int]] = {}
         self._kill_at: float | None = None
-        self._helpers: list[int] = []
-        self._ranks: dict[int, tuple[int, int]] = {}  # process descriptor -> (index, pid)
+        self._helpers: list[ChildProcess] = []
+        self._ranks: dict[int, tuple[int, ChildProcess]] = {}  # pidfd -> (index, process)
         self._link_faults = EmulatedLinkFaults(request.fault_schedule, network.set_link, request.plan.links)
 
     def run(self) -> ChildrenResult:
@@ -144,11 +146,11 @@ class _SupervisedRun:
         start_socket, child_socket = socket.socketpair()
         try:
             for index, child in enumerate(self._request.children):
-                pid = self._fork(child, descriptors, child_socket)
+                process = ChildProcess("fork", partial(self._run_child, child, descriptors, child_socket))
                 if child.auxiliary:
-                    self._helpers.append(pid)
+                    self._helpers.append(process)
                 else:
-                    self._ranks[os.pidfd_open(pid)] = (index, pid)
+                    self._ranks[os.pidfd_open(process.pid)] = (index, process)
             child_socket.close()
             for descriptor in descriptors:
                 os.close(descriptor)
@@ -169,18 +171,6 @@ class _SupervisedRun:
         with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
             _, descriptors, _, _ = socket.recv_fds(channel, 1, self._request.num_descriptors)
         return list(descriptors)
-
-    def _fork(self, child: ChildSpec, descriptors: list[int], start_socket: socket.socket) -> int:
-        supervisor_pid = os.getpid()
-        pid = os.fork()
-        if pid == 0:
-            try:
-                die_with_parent(supervisor_pid)
-                self._run_child(child, descriptors, start_socket)
-            except BaseException:
-                traceback.print_exc()
-                os._exit(1)
-        return pid
 
     def _run_child(self, child: ChildSpec, descriptors: list[int], start_socket: socket.socket) -> NoReturn:
         self._network.enter(child.host)
@@ -238,9 +228,9 @@ class _SupervisedRun:
             self._stop()
 
     def _reap(self, descriptor: int) -> None:
-        index, pid = self._ranks.pop(descriptor)
+        index, process = self._ranks.pop(descriptor)
         os.close(descriptor)
-        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        status = process.wait(math.inf)
         if status and self._kill_at is None:
             self._failed[index] = status
 
@@ -249,17 +239,12 @@ class _SupervisedRun:
         self._kill_at = time.monotonic() + self._request.grace
 
     def _signal(self, signum: signal.Signals) -> None:
-        for _, pid in self._ranks.values():
-            with suppress(ProcessLookupError):
-                os.kill(pid, signum)
+        for _, process in self._ranks.values():
+            process.send_signal(signum)
 
     def _kill_all(self) -> None:
         """Kill auxiliary processes, orphans and, after an error, the ranks themselves."""
-        self._signal(signal.SIGKILL)
-        for pid in (*self._helpers, *(pid for _, pid in self._ranks.values())):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
+        stop_processes([*self._helpers, *(process for _, process in self._ranks.values())], grace=0)
         for descriptor in self._ranks:
             os.close(descriptor)
         self._ranks.clear()
@@ -271,9 +256,7 @@ class _SupervisedRun:
 
 
 def _child_pids() -> set[int]:
-    with suppress(OSError):  # not every kernel provides this file
-        return {int(text) for text in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()}
-    return set()
+    return {child.pid for child in psutil.Process().children()}
 
 
 def _to_picklable_error(error: Exception) -> BaseException:

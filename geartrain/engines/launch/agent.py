@@ -10,8 +10,8 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 
 from geartrain.common.torch_compat import set_torchrun_kill_timeout
+from geartrain.engines.launch.children import child_main, fresh_interpreter, kill_process_group
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LocalRendezvous
-from geartrain.engines.launch.rank_process import kill_process_group
 
 RestartCallback = Callable[[dict[int, int]], None]
 """Called with the exit codes of the failed ranks, after all ranks exit and before they restart."""
@@ -47,8 +47,8 @@ class LocalRunAgent(LocalElasticAgent):
         spec = WorkerSpec(
             role="default",
             local_world_size=num_ranks,
-            entrypoint=entry,
-            args=(job,),
+            entrypoint=child_main,
+            args=(entry, job),
             rdzv_handler=LocalRendezvous(run_id, self._before_rendezvous),
             max_restarts=max_restarts,
             monitor_interval=0.05,
@@ -66,7 +66,8 @@ class LocalRunAgent(LocalElasticAgent):
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         self.clean()
-        self._started = super()._start_workers(worker_group)
+        with fresh_interpreter():
+            self._started = super()._start_workers(worker_group)
         set_torchrun_kill_timeout(self._grace, self._pcontext)
         return self._started
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
@@ -69,7 +69,7 @@ class RestartTracker:
         self.collect_outcome()
         record, reason = _record_and_reason(outcome)
         start, end_time = _read_attempt_start(folder), now - float(_read(folder / CLOCK_FILE) or self._job.origin)
-        exited_cleanly = any(isinstance(result, dict) and result.get("left") for result in record.results)
+        exited_cleanly = exited_for_restart(record.results)
         last_save_time = float(_read(folder / LAST_SAVE_FILE) or 0.0)
         self._past_attempts.append(
             _Attempt(
@@ -130,6 +130,11 @@ class RestartTracker:
             next_start = start
         merged = merge_generations(generations[::-1], num_workers)
         return replace(merged, restarts=restarts[::-1], lost=record.lost)  # Earlier losses were replaced.
+
+
+def exited_for_restart(results: Iterable[object]) -> bool:
+    """Return whether the workers checkpointed and exited early, possibly at step 0, because one was lost."""
+    return any(isinstance(result, dict) and result.get("left") is not None for result in results)
 
 
 def _record_and_reason(outcome: LaunchOutcome) -> tuple[RunRecord, str]:

@@ -18,6 +18,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+import psutil
+
+from geartrain.common.platforms import require_network_namespaces
+
 RUN_ID_ENV = "GEARTRAIN_EMULATED_RUN"
 """Environment variable that holds the run's id in every process of a run."""
 
@@ -26,7 +30,7 @@ _GRACE = 5.0  # seconds that killed processes get to be gone; chosen
 
 @dataclass(frozen=True)
 class ProcessIdentity:
-    """A PID and its start time in clock ticks since boot, which guards against PID reuse."""
+    """A PID and its start time in hundredths of a second since boot, which guards against PID reuse."""
 
     pid: int
     started: int
@@ -35,10 +39,12 @@ class ProcessIdentity:
     def from_pid(pid: int) -> ProcessIdentity | None:
         """Return the identity of process `pid`, or None if it has exited."""
         try:
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:
+            boot_time, process = psutil.boot_time(), psutil.Process(pid)
+            if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+                return None
+            return ProcessIdentity(pid, round(100 * (process.create_time() - boot_time)))
+        except psutil.Error:
             return None
-        return None if fields[0] in "ZX" else ProcessIdentity(pid, int(fields[19]))
 
     def alive(self) -> bool:
         """Return whether the process is still running."""
@@ -90,6 +96,7 @@ def register_run(run: str, parent: int) -> Path:
 
 def remove_stale() -> list[RemovedRun]:
     """Kill the leftover processes of runs whose parent has died. Live runs are not touched."""
+    require_network_namespaces()
     removed = []
     for path in sorted(registry_dir().glob("*.json")):
         try:
@@ -117,10 +124,7 @@ def kill_run_processes(run: str, except_pid: int | None = None) -> int:
 
 def find_run_processes(run: str) -> Iterator[ProcessIdentity]:
     """Yield the processes whose environment contains the ID of `run`."""
-    mark = f"{RUN_ID_ENV}={run}".encode()
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdecimal():
-            with suppress(OSError):
-                process = ProcessIdentity.from_pid(int(entry.name))
-                if process and mark in (entry / "environ").read_bytes().split(b"\0"):
-                    yield process
+    for pid in psutil.pids():
+        with suppress(psutil.Error, OSError):
+            if psutil.Process(pid).environ().get(RUN_ID_ENV) == run and (identity := ProcessIdentity.from_pid(pid)):
+                yield identity

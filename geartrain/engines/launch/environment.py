@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError
@@ -83,6 +83,45 @@ class LaunchEnv:
             "MASTER_PORT": self.port,
         }
         return {name: str(value) for name, value in values.items() if value is not None}
+
+
+def make_torchrun_env(
+    rank: int,
+    nodes: Sequence[int],
+    *,
+    address: str,
+    port: int,
+    run_id: str,
+    restarts: int = 0,
+    max_restarts: int = 0,
+    agent_store: bool = True,
+) -> dict[str, str]:
+    """Return the environment variables that torchrun would set for `rank`.
+
+    Args:
+        nodes: Node of each rank.
+        address, port: Endpoint of the rendezvous store.
+        agent_store: Whether the launcher hosts that store, instead of rank 0.
+    """
+    distinct_nodes = list(dict.fromkeys(nodes))
+    values = {
+        "RANK": rank,
+        "WORLD_SIZE": len(nodes),
+        "LOCAL_RANK": nodes[:rank].count(nodes[rank]),
+        "LOCAL_WORLD_SIZE": nodes.count(nodes[rank]),
+        "GROUP_RANK": distinct_nodes.index(nodes[rank]),
+        "GROUP_WORLD_SIZE": len(distinct_nodes),
+        "ROLE_RANK": rank,
+        "ROLE_WORLD_SIZE": len(nodes),
+        "ROLE_NAME": "default",
+        "MASTER_ADDR": address,
+        "MASTER_PORT": port,
+        "TORCHELASTIC_USE_AGENT_STORE": agent_store,
+        "TORCHELASTIC_RESTART_COUNT": restarts,
+        "TORCHELASTIC_MAX_RESTARTS": max_restarts,
+        "TORCHELASTIC_RUN_ID": run_id,
+    }
+    return {name: str(value) for name, value in values.items()}
 
 
 def detect_launcher(environ: Mapping[str, str] | None = None) -> LaunchEnv | None:

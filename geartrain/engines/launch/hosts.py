@@ -8,25 +8,32 @@ from __future__ import annotations
 import json
 import os
 import socket
-import struct
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
+from pydantic import TypeAdapter, ValidationError
 from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.platforms import IS_POSIX
 from geartrain.engines.launch.environment import LaunchEnv
-from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_INTERFACE, BoundTCPStore, default_to_loopback
+from geartrain.engines.launch.loopback import (
+    LOOPBACK_ADDRESS,
+    LOOPBACK_INTERFACE,
+    BoundTCPStore,
+    default_to_loopback,
+    ipv4_interfaces,
+)
+
+T = TypeVar("T")
 
 RENDEZVOUS_TIMEOUT = 300.0  # seconds that processes wait for each other at the start; PyTorch's own default
-_ADDRESS_OF_INTERFACE = 0x8915  # SIOCGIFADDR
 _HOST_INFO_KEY = "geartrain/places"
 
 
@@ -155,17 +162,39 @@ def join_launch(env: LaunchEnv, timeout: float = RENDEZVOUS_TIMEOUT) -> tuple[An
     store.set(f"{_HOST_INFO_KEY}/{env.rank}", json.dumps(asdict(info)))
     if env.rank == 0:
         store.set(_HOST_INFO_KEY, json.dumps([_wait_for_host_info(store, env, rank) for rank in range(env.size)]))
-    infos = [
-        HostInfo(**{**fields, "devices": tuple(fields["devices"])}) for fields in json.loads(store.get(_HOST_INFO_KEY))
-    ]
+    infos = read_store_value(store, _HOST_INFO_KEY, list[HostInfo])
+    if len(infos) != env.size:
+        raise ConfigurationError(
+            f"the launch on port {env.port} has {len(infos)} processes, but process {env.rank} expects {env.size}.\n"
+            "  give all processes the same WORLD_SIZE, and each launch its own MASTER_PORT"
+        )
     topology = LaunchTopology(env, tuple(infos))
     os.environ.update(topology.torchrun_env())
     return store, topology
 
 
+def read_store_value(store: Any, key: str, schema: type[T]) -> T:
+    """Wait for a JSON value in the store, which anyone can write to. Raises `ConfigurationError` if it is invalid."""
+    try:
+        return TypeAdapter(schema).validate_json(store.get(key))
+    except ValidationError as error:
+        raise ConfigurationError(
+            f"the rendezvous store has an invalid value for {key!r}; another program may be using its port.\n"
+            "  choose another MASTER_PORT, and install the same geartrain version on all machines"
+        ) from error
+    except RuntimeError as error:
+        raise ConfigurationError(
+            f"the launch did not start: {_first_line(error)}\n  the output of the other processes may say why"
+        ) from error
+
+
 def _connect_store(env: LaunchEnv, timeout: timedelta) -> Any:
     """The launcher's store, or one that the first process keeps: on the loopback device if all are on this machine."""
-    if env.address == LOOPBACK_ADDRESS and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+    if (
+        IS_POSIX
+        and env.address in (LOOPBACK_ADDRESS, "localhost")
+        and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    ):
         first = env.rank == 0
         return BoundTCPStore(LOOPBACK_ADDRESS, env.port, env.size, first, timeout=timeout, multi_tenant=True)
     return next(iter(rendezvous("env://", env.rank, env.size, timeout=timeout)))[0]
@@ -173,12 +202,13 @@ def _connect_store(env: LaunchEnv, timeout: timedelta) -> Any:
 
 def _wait_for_host_info(store: Any, env: LaunchEnv, rank: int) -> Any:
     try:
-        return json.loads(store.get(f"{_HOST_INFO_KEY}/{rank}"))
+        store.wait([f"{_HOST_INFO_KEY}/{rank}"])
     except RuntimeError as error:
         raise ConfigurationError(
             f"process {rank} of {env.size} did not come; its own output, or its launcher's, may say why.\n"
             f"  it has to reach {env.address}, port {env.port}, from its machine"
         ) from error
+    return asdict(read_store_value(store, f"{_HOST_INFO_KEY}/{rank}", HostInfo))
 
 
 def _connection_error_message(env: LaunchEnv, error: Exception) -> str:
@@ -241,18 +271,3 @@ def interface_of(address: str) -> str | None:
         ),
         None,
     )
-
-
-def ipv4_interfaces() -> dict[str, str]:
-    """Return the first IPv4 address of each interface that has one."""
-    if sys.platform != "linux":
-        return {}
-    import fcntl
-
-    addresses = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):
-                answer = fcntl.ioctl(probe, _ADDRESS_OF_INTERFACE, struct.pack("256s", name.encode()))
-                addresses[name] = socket.inet_ntoa(answer[20:24])
-    return addresses

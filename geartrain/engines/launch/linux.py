@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
-import select
 import signal
+from multiprocessing.connection import wait
 from typing import Any
+
+from geartrain.common.platforms import IS_LINUX
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_TIMERSLACK = 1, 36, 29
 _F_SETSIG = 10
-libc: Any = ctypes.CDLL(None, use_errno=True)
+libc: Any = ctypes.CDLL(None, use_errno=True) if IS_LINUX else None
 
 
 def die_with_parent(parent: int) -> None:
@@ -26,10 +27,12 @@ def die_when_closed(pipe: int) -> None:
 
     Unlike a thread that reads the pipe, this ends a process that is stopped, too.
     """
+    import fcntl
+
     fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpgrp())
     fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
-    if select.select([pipe], [], [], 0)[0]:
+    if wait([pipe], 0):
         os._exit(1)
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import multiprocessing
 import os
-import pickle
 import shutil
 import signal
 import sys
@@ -22,13 +21,16 @@ from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException, Std
 
 from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.common.platforms import require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.common.units import parse_time
 from geartrain.engines.launch.agent import LocalRunAgent
 from geartrain.engines.launch.attempts import RestartTracker
+from geartrain.engines.launch.children import GRACE_PERIOD, fresh_interpreter
 from geartrain.engines.launch.cleanup import new_run_folder
 from geartrain.engines.launch.loopback import LOOPBACK_ENV
 from geartrain.engines.launch.outcome import LaunchOutcome
@@ -58,7 +60,6 @@ FORK_SERVER = "geartrain.engines.launch.fork_server"
 DEFAULT_TIMEOUT = 8.0
 """Seconds without progress after which a run is ended, see `Watchdog`; chosen."""
 _MIN_TIMEOUT = 2.0  # seconds; four heartbeats
-GRACE_PERIOD = 5  # seconds that a rank gets to stop before it is killed; chosen
 _NOISY_LOGGERS = ("torch.distributed.elastic", "torch.distributed.launcher", "torch.multiprocessing", "torchelastic")
 
 
@@ -117,6 +118,7 @@ def launch(
         ConfigurationError: If the program cannot be pickled.
         RunError: If a rank fails or the run hangs. See `LaunchOutcome.record`.
     """
+    require_posix("a run on real processes")
     outcome, start_time = LaunchOutcome(tuple(roles), engine), time.monotonic()
     folder = new_run_folder()
     try:
@@ -142,7 +144,7 @@ def launch(
 def _run_processes(job: RankJob, prefix_output: bool, outcome: LaunchOutcome, attempts: RestartTracker) -> None:
     before = set(multiprocessing.active_children())
     try:
-        with _restore_signal_handlers(), _quiet_launcher(), single_omp_thread():
+        with _restore_signal_handlers(), _quiet_launcher():
             start_fork_server()
             agent = LocalRunAgent(
                 Path(job.folder).name,
@@ -180,12 +182,11 @@ def _logs(job: RankJob, prefix_output: bool) -> DefaultLogsSpecs:
 
 def _pickle_program(program: LaunchProgram) -> bytes:
     try:
-        return pickle.dumps(program)
+        return bytes(cloudpickle.dumps(program))
     except Exception as error:
         raise ConfigurationError(
             f"the program cannot be pickled for another process: {error}\n"
-            "  give a function (or an instance of a class) that stands at the top of a module, and only plain values, "
-            "tensors and modules with it; no lambda, no function inside a function, no open file"
+            "  it must not refer to open files, locks or generators; create them inside the program"
         ) from error
 
 
@@ -200,7 +201,8 @@ def start_fork_server() -> None:
     resource_tracker.ensure_running()  # else the server starts it, which lets SIGINT through
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
-        forkserver.ensure_running()
+        with fresh_interpreter():
+            forkserver.ensure_running()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
@@ -210,18 +212,6 @@ def kill_fork_server() -> None:
     pid = getattr(forkserver, "_forkserver", None) and getattr(forkserver._forkserver, "_forkserver_pid", None)
     if pid:
         os.kill(pid, signal.SIGKILL)
-
-
-@contextmanager
-def single_omp_thread() -> Iterator[None]:
-    """Default `OMP_NUM_THREADS` to 1 for the fork server, as torchrun does, to avoid oversubscription."""
-    previous = os.environ.get("OMP_NUM_THREADS")
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    try:
-        yield
-    finally:
-        if previous is None:
-            del os.environ["OMP_NUM_THREADS"]
 
 
 @contextmanager

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
+import psutil
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.rendezvous import (
     RendezvousHandler,
@@ -21,8 +21,19 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStoreInfo,
 )
 
+
+def ipv4_interfaces() -> dict[str, str]:
+    """Return the first IPv4 address of each interface that has one."""
+    return {
+        name: address.address
+        for name, addresses in psutil.net_if_addrs().items()
+        for address in reversed(addresses)
+        if address.family == socket.AF_INET
+    }
+
+
 LOOPBACK_ADDRESS = "127.0.0.1"
-LOOPBACK_INTERFACE = "lo0" if sys.platform == "darwin" else "lo"
+LOOPBACK_INTERFACE = next((name for name, address in ipv4_interfaces().items() if address == LOOPBACK_ADDRESS), "lo")
 
 LOOPBACK_ENV = {name: LOOPBACK_INTERFACE for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")}
 """Environment for single-host ranks. It overrides shell values meant for multi-node runs."""

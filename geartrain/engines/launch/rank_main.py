@@ -8,10 +8,11 @@ import sys
 from multiprocessing import spawn
 from pathlib import Path
 
+from geartrain.engines.launch.children import child_main
 from geartrain.engines.launch.rank_process import run_rank
 
 if __name__ == "__main__":
     setting, job = pickle.loads(Path(sys.argv[1]).read_bytes())
     spawn.prepare(setting)
-    run_rank(job)
+    child_main(run_rank, job)
     os._exit(0)  # Skip interpreter teardown.

@@ -15,6 +15,7 @@ import mmap
 import multiprocessing
 import os
 import pickle
+import secrets
 import signal
 import struct
 import sys
@@ -22,15 +23,14 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
 
+import cloudpickle
 import torch
 
 from geartrain.common.errors import GeartrainError, RunError
-from geartrain.engines.launch.linux import die_when_closed, die_with_parent
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
 from geartrain.perf.trace.log import RankLog
@@ -97,6 +97,7 @@ class RankJob:
         clock_offset: Seconds by which that clock is ahead of the parent's, which may be on another node.
         environ: The parent's environment. The fork server may have started with a different one.
         program: A pickled `LaunchProgram`.
+        signing_key: Authenticates the objects that ranks exchange. It is never sent over the network.
     """
 
     folder: str
@@ -105,13 +106,12 @@ class RankJob:
     environ: Mapping[str, str] = field(repr=False)
     program: bytes = field(repr=False)
     clock_offset: float = 0.0
+    signing_key: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
 
 def run_rank(job: RankJob) -> None:
     """Entry point of a rank's process."""
-    if os.getpgrp() != os.getpid():
-        os.setpgid(0, 0)  # see `end_group`
-    _exit_with_parent()
+    multiprocessing.set_start_method(None, force=True)  # Data loaders must not inherit "forkserver".
     launcher_env = {name: value for name, value in os.environ.items() if _is_launcher_var(name)}
     os.environ.clear()
     os.environ.update({**job.environ, **launcher_env, IN_RANK_ENV: "1"})
@@ -126,24 +126,6 @@ def run_rank(job: RankJob) -> None:
         rank.heartbeat.finish()
     except BaseException as error:
         rank.fail(error)
-
-
-def kill_process_group(pid: int) -> None:
-    """Kill the leftover children of the exited rank process `pid`, such as data loader workers.
-
-    Processes that should outlive the run must start their own session.
-    """
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)
-
-
-def _exit_with_parent() -> None:
-    """Make this process exit when the process that started the run exits, for any reason."""
-    parent = multiprocessing.parent_process()
-    if parent is None:
-        die_with_parent(os.getppid())
-    else:  # it had this process forked from a server that lives as long as its last child does
-        die_when_closed(parent.sentinel)
 
 
 def _is_launcher_var(name: str) -> bool:
@@ -166,7 +148,7 @@ class RankProcess:
         self.on_step(NO_STEP)
         self.heartbeat = HeartbeatWriter(job.folder, rank, self.recorder)
         watch_signals(self._stop)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_server`
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_fork_server`
         self._forbid_silent_exit()
 
     @property
@@ -188,7 +170,7 @@ class RankProcess:
         """Write the exit report of a program that returned. Raise `TypeError` if `result` is unpicklable."""
         report = ExitReport("returned", self.recorder.snapshot(), result)
         try:
-            data = pickle.dumps(report)
+            data = cloudpickle.dumps(report)
         except Exception as error:
             raise TypeError(
                 f"what `main(ctx)` returned on rank {self.rank}, a {type(result).__name__}, cannot be pickled; "

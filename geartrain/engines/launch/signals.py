@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+class SignalReceived(BaseException):
+    """Raised on a termination signal. Its message is the signal's name, such as "SIGTERM"."""
 
 
 @contextmanager
-def raise_on_signals(error: Callable[[str], BaseException]) -> Iterator[None]:
-    """Raise on SIGTERM, SIGHUP or SIGQUIT so that the partial record is kept. Main thread only.
-
-    Args:
-        error: Creates the exception from a signal name such as "SIGTERM".
-    """
+def raise_on_signals() -> Iterator[None]:
+    """Raise `SignalReceived` on SIGTERM, SIGHUP or SIGQUIT, so that the partial record is kept. Main thread only."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def on_signal(signum: int, frame: Any) -> None:
-        raise error(signal.Signals(signum).name)
+        raise SignalReceived(signal.Signals(signum).name)
 
-    previous_handlers = {signum: signal.signal(signum, on_signal) for signum in _SIGNALS}
+    previous_handlers = {
+        signum: signal.signal(signum, on_signal) for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+    }
     try:
         yield
     finally:

@@ -10,31 +10,29 @@ a peer's state.
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import signal
-import time
-from collections.abc import Iterable
 from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any, Protocol
 
 from geartrain.common.torch_compat import make_prefix_store
-from geartrain.engines.launch.attempts import RestartTracker
+from geartrain.engines.launch.attempts import RestartTracker, exited_for_restart
+from geartrain.engines.launch.children import ChildProcess, ProcessHandle, stop_processes
 from geartrain.engines.launch.control_plane import control_log_prefix, post_entry
-from geartrain.engines.launch.local import GRACE_PERIOD, CanLoseRank, RankStarter, single_omp_thread, start_fork_server
+from geartrain.engines.launch.environment import make_torchrun_env
+from geartrain.engines.launch.local import CanLoseRank, RankStarter, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
 from geartrain.engines.launch.outcome import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     RankJob,
     exit_report_path,
-    kill_process_group,
     read_exit_reports,
     read_steps,
     run_rank,
 )
-from geartrain.engines.launch.signals import raise_on_signals
+from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
 from geartrain.engines.launch.watchdog.heartbeat import mark_lost
 from geartrain.training.core.control_plane import CONTROL_LOG_NAMES, MEMBERSHIP_CHANGE, PROGRESS, WORKER_LOST
 
@@ -42,24 +40,6 @@ from geartrain.training.core.control_plane import CONTROL_LOG_NAMES, MEMBERSHIP_
 def rank_done_key(rank: int) -> str:
     """Return the store key that is set once `rank` has finished or been lost."""
     return f"left {rank}"
-
-
-class ProcessHandle(Protocol):
-    """The subset of `multiprocessing.Process` needed to supervise a local or remote rank."""
-
-    @property
-    def sentinel(self) -> int: ...
-
-    @property
-    def exitcode(self) -> int | None: ...
-
-    def is_alive(self) -> bool: ...
-
-    def join(self, timeout: float | None = None) -> None: ...
-
-    def terminate(self) -> None: ...
-
-    def kill(self) -> None: ...
 
 
 class HostBackend(Protocol):
@@ -80,47 +60,28 @@ class HostBackend(Protocol):
     def machines(self, job: RankJob) -> tuple[int, ...]:
         """The machine of each rank."""
 
-    def clean(self) -> None:
-        """Kill any child processes left by ranks that have exited."""
-
 
 class LocalHostBackend:
     """`HostBackend` that starts all ranks on this host."""
 
     address = LOOPBACK_ADDRESS
 
-    def __init__(self) -> None:
-        self._started: list[int] = []
-
     def store(self) -> Any:
         return create_server_store()
 
     def start(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> ProcessHandle:
         assert not prefix_output, "only scripts have their output prefixed, and torchrun's launcher starts them here"
-        process = multiprocessing.get_context("forkserver").Process(target=run_rank_with_env, args=(job, rank_env))
-        with single_omp_thread():
-            start_fork_server()
-            process.start()
-        assert process.pid is not None, "it has started"
-        self._started.append(process.pid)
-        return process
+        start_fork_server()
+        return ChildProcess("forkserver", partial(run_rank_with_env, job, rank_env))
 
     def machines(self, job: RankJob) -> tuple[int, ...]:
         return (0,) * len(job.roles)
-
-    def clean(self) -> None:
-        while self._started:
-            kill_process_group(self._started.pop())
 
 
 def run_rank_with_env(job: RankJob, rank_env: dict[str, str]) -> None:
     """Apply `rank_env` and run the rank. Runs in the child process."""
     os.environ.update(rank_env)
     run_rank(job)
-
-
-class _SignalReceived(BaseException):
-    """This process got a signal that ends programs; its name is the argument."""
 
 
 def make_supervised_starter(hosts: HostBackend, can_lose: CanLoseRank) -> RankStarter:
@@ -138,21 +99,19 @@ def _supervise(
 ) -> None:
     run = _AttemptRunner(hosts, can_lose, job, prefix_output, outcome, attempts)
     try:
-        with raise_on_signals(_SignalReceived):
+        with raise_on_signals():
             run.attempt()
             while attempts.restarts < attempts.max_restarts and (outcome.failed or _exited_for_restart(job)):
                 attempts.prepare_restart(outcome.failed)
                 run.attempt()
-    except _SignalReceived as received:
+    except SignalReceived as received:
         outcome.interrupted = str(received)
     except KeyboardInterrupt:
         outcome.interrupted = "SIGINT"
 
 
 def _exited_for_restart(job: RankJob) -> bool:
-    """Return whether the workers checkpointed and exited early because one was lost."""
-    results = [report.result for report in read_exit_reports(job.folder, len(job.roles)) if report]
-    return any(isinstance(result, dict) and result.get("left") is not None for result in results)
+    return exited_for_restart(report.result for report in read_exit_reports(job.folder, len(job.roles)) if report)
 
 
 class _AttemptRunner:
@@ -179,8 +138,7 @@ class _AttemptRunner:
                 processes[rank] = self._hosts.start(self._job, rank, self._torchrun_env(rank, store.port), self._prefix)
             self._monitor(dict(processes), store)
         finally:
-            _terminate_all(processes.values())
-            self._hosts.clean()
+            stop_processes(processes.values())
 
     def _monitor(self, running: dict[int, ProcessHandle], store: Any) -> None:
         """Wait until all ranks have exited or a required one has failed."""
@@ -188,11 +146,9 @@ class _AttemptRunner:
         while running:
             wait([process.sentinel for process in running.values()])
             for rank, process in list(running.items()):
-                if process.is_alive():
+                if (status := process.wait(0)) is None:
                     continue
-                process.join()
                 del running[rank]
-                status = process.exitcode
                 if not status:
                     continue
                 if not self._can_lose(job, rank, outcome):
@@ -207,28 +163,15 @@ class _AttemptRunner:
                 store.set(rank_done_key(rank), "")
 
     def _torchrun_env(self, rank: int, port: int) -> dict[str, str]:
-        """Return the environment variables that torchrun would set for `rank`."""
-        machines, size = self._hosts.machines(self._job), len(self._job.roles)
-        local_ranks = [other for other in range(size) if machines[other] == machines[rank]]
-        groups = list(dict.fromkeys(machines))
-        rank_env = {
-            "RANK": rank,
-            "LOCAL_RANK": local_ranks.index(rank),
-            "WORLD_SIZE": size,
-            "LOCAL_WORLD_SIZE": len(local_ranks),
-            "MASTER_ADDR": self._hosts.address,
-            "MASTER_PORT": port,
-            "GROUP_RANK": groups.index(machines[rank]),
-            "GROUP_WORLD_SIZE": len(groups),
-            "ROLE_RANK": rank,
-            "ROLE_WORLD_SIZE": size,
-            "ROLE_NAME": "default",
-            "TORCHELASTIC_USE_AGENT_STORE": True,
-            "TORCHELASTIC_RESTART_COUNT": self._attempts.restarts,
-            "TORCHELASTIC_MAX_RESTARTS": self._attempts.max_restarts,
-            "TORCHELASTIC_RUN_ID": Path(self._job.folder).name,
-        }
-        return {name: str(value) for name, value in rank_env.items()}
+        return make_torchrun_env(
+            rank,
+            self._hosts.machines(self._job),
+            address=self._hosts.address,
+            port=port,
+            run_id=Path(self._job.folder).name,
+            restarts=self._attempts.restarts,
+            max_restarts=self._attempts.max_restarts,
+        )
 
 
 def can_lose_worker(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
@@ -240,17 +183,3 @@ def can_lose_worker(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
         read_exit_reports(job.folder, len(job.roles))[rank] if exit_report_path(job.folder, rank).exists() else None
     )
     return report is None or (report.status == "stopped" and report.signal != signal.SIGINT)
-
-
-def _terminate_all(processes: Iterable[ProcessHandle]) -> None:
-    """Terminate the remaining processes, and kill them after the grace period."""
-    remaining = list(processes)
-    for process in remaining:
-        if process.is_alive():
-            process.terminate()
-    deadline = time.monotonic() + GRACE_PERIOD
-    for process in remaining:
-        process.join(max(0.0, deadline - time.monotonic()))
-        if process.is_alive():
-            process.kill()
-            process.join(GRACE_PERIOD)

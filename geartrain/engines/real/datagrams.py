@@ -10,27 +10,25 @@ packets if the recent arrival rate justifies it, like interrupt coalescing in a 
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import select
 import socket
-import struct
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
-from pyroute2 import IPRoute
 
+from geartrain.common.platforms import IS_LINUX, has_netlink, require_posix
+from geartrain.engines.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
 from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.real.udp import MAX_PACKETS_PER_CALL, make_packet_socket
 from geartrain.perf.trace.log import CommOp
 from geartrain.training.core.datagrams import Datagrams, Packets
 
 _BUFFER_BYTES = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
-_GET_ADDRESS = 0x8915  # SIOCGIFADDR
 _FORCE_OPTIONS = {
     socket.SO_RCVBUF: 33,
     socket.SO_SNDBUF: 32,
@@ -56,10 +54,12 @@ class RealDatagrams(Datagrams):
     reliable = False
 
     def __init__(self, name: str, store: Any, recorder: Recorder, rank: int, world_size: int, size: int) -> None:
+        require_posix("a strategy that sends datagrams")
         self._name, self._recorder, self._rank = name, recorder, rank
-        self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        interface = os.environ.get("GLOO_SOCKET_IFNAME", "lo")
-        self._sock.bind((_address(interface), 0))
+        self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._sock.setblocking(False)
+        interface = os.environ.get("GLOO_SOCKET_IFNAME", LOOPBACK_INTERFACE).split(",")[0]
+        self._sock.bind((ipv4_interfaces()[interface], 0))
         _enlarge_buffer(self._sock, socket.SO_SNDBUF)
         capacity = _enlarge_buffer(self._sock, socket.SO_RCVBUF) * size // (2 * (size + _OVERHEAD))
         store.set(str(rank), json.dumps([*self._sock.getsockname(), capacity, _max_gso_size(interface, size)]))
@@ -175,15 +175,12 @@ class RealDatagrams(Datagrams):
         self._sock.close()
 
 
-def _address(interface: str) -> str:
-    """The IPv4 address of an interface."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        reply = fcntl.ioctl(sock.fileno(), _GET_ADDRESS, struct.pack("256s", interface.encode()[:15]))
-    return socket.inet_ntoa(reply[20:24])
-
-
 def _max_gso_size(interface: str, size: int) -> int:
     """Return the interface's segmentation offload limit in bytes, or 0 if packets exceed its MTU."""
+    if not has_netlink():
+        return 0
+    from pyroute2 import IPRoute
+
     with IPRoute() as route:
         (link,) = route.get_links(ifname=interface)
     gso_size, mtu = link.get_attr("IFLA_GSO_MAX_SIZE"), link.get_attr("IFLA_MTU")
@@ -192,7 +189,11 @@ def _max_gso_size(interface: str, size: int) -> int:
 
 def _enlarge_buffer(sock: socket.socket, option: int) -> int:
     """Request a larger socket buffer and return its size in bytes, including kernel overhead."""
-    sock.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
-    with suppress(PermissionError):
-        sock.setsockopt(socket.SOL_SOCKET, _FORCE_OPTIONS[option], _BUFFER_BYTES)
+    for halvings in range(8):  # Linux caps an oversized request, but macOS rejects it.
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES >> halvings)
+            break
+    if IS_LINUX:
+        with suppress(PermissionError):
+            sock.setsockopt(socket.SOL_SOCKET, _FORCE_OPTIONS[option], _BUFFER_BYTES)
     return sock.getsockopt(socket.SOL_SOCKET, option)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, ClassVar, Literal
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
@@ -20,6 +21,7 @@ from torch.distributed.rendezvous import rendezvous
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.torch_compat import add_group_to_world, make_gloo_group, make_nccl_group, make_prefix_store
+from geartrain.common.torch_compat.object_collectives import signed_object_collectives
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.base import Engine, HasLostWorkerPolicy, check_events
 from geartrain.engines.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoints
@@ -120,6 +122,13 @@ class RealEngine(Engine):
         return (None,) * len(available) if self.device == "cpu" else available
 
 
+def has_gpu_per_worker(num_workers: int) -> bool:
+    """Return whether this host, or the enclosing launch, has a CUDA device for each of `num_workers`."""
+    if (leader := current_coordinator()) is not None:
+        return None not in leader.assign(num_workers, ()).devices
+    return len(_visible_devices()) >= num_workers
+
+
 def _visible_devices() -> tuple[str, ...]:
     """The CUDA devices of this machine."""
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
@@ -179,6 +188,7 @@ class ScriptProgram:
     main: MainModule
 
     def run(self, rank: RankProcess) -> None:
+        _reset_inherited_state()
         patch_tcp_store()
         record_all_groups(rank.recorder)
         set_rank_process(rank)
@@ -190,6 +200,15 @@ class ScriptProgram:
                 raise
         finally:
             run_exit_functions()
+
+
+def _reset_inherited_state() -> None:
+    """Give a forked rank the random seeds and thread count that it would have under torchrun."""
+    torch.default_generator.seed()
+    np.random.seed()
+    threads = os.environ.setdefault("OMP_NUM_THREADS", "1")
+    if threads.isdecimal() and int(threads) > 1:
+        torch.set_num_threads(int(threads))
 
 
 def _connect_store(rank: RankProcess) -> Any:
@@ -230,7 +249,8 @@ class FunctionProgram:
         ctx = self._make_context(rank)
         main = resume_program(self.main, rank, _connect_store(rank))
         try:
-            result = main(ctx)
+            with signed_object_collectives(rank.job.signing_key):
+                result = main(ctx)
         except SystemExit as error:
             rank.fail(error)
         ctx.finish()

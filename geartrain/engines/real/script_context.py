@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import hashlib
 import os
 import sys
 import traceback
@@ -100,8 +101,7 @@ def _size() -> int:
 
 def _make_rank_config(process: RankProcess | None) -> RankConfig:
     size = _size()
-    hosts: list[Any] = [None] * size
-    dist.all_gather_object(hosts, local_host_info().machine)
+    hosts = _all_gather_host_ids()
     names = list(dict.fromkeys(hosts))
     return RankConfig(
         rank=dist.get_rank(),
@@ -115,6 +115,15 @@ def _make_rank_config(process: RankProcess | None) -> RankConfig:
         fail=_fail if process is None else process.fail,
         on_step=_ignore if process is None else process.on_step,
     )
+
+
+def _all_gather_host_ids() -> list[int]:
+    """Return a hash of each rank's host. This sends tensors, since object collectives unpickle what peers send."""
+    digest = hashlib.sha256(local_host_info().machine.encode()).digest()
+    host_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_device())
+    host_ids = [torch.empty_like(host_id) for _ in range(_size())]
+    dist.all_gather(host_ids, host_id)
+    return torch.cat(host_ids).tolist()
 
 
 def _device() -> torch.device:

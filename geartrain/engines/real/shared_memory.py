@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from torch import Tensor
 from geartrain.common.errors import RunError, StrategyError
 
 _SHM_DIR = Path("/dev/shm")
+_PREFIX = "geartrain-tensor-"
 
 
 def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like: Tensor) -> Tensor:
@@ -28,9 +30,11 @@ def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like
     if like.device.type != "cpu":
         raise StrategyError(f"processes share memory of the host, and this model is on {like.device}; train it on cpu")
     if rank == local_ranks[0]:
-        store.set(f"file-{rank}", _allocate_file(max(1, like.nbytes)))
-    path = store.get(f"file-{local_ranks[0]}").decode()
-    if not Path(path).exists():
+        path = _allocate_file(max(1, like.nbytes))
+        store.set(f"file-{rank}", path)
+    else:
+        path = store.get(f"file-{local_ranks[0]}").decode(errors="replace")
+    if not _is_shared_file(Path(path)):
         raise RunError(
             f"rank {rank} does not find the memory that rank {local_ranks[0]} has made for their machine.\n"
             "  the cluster says that both are on one machine; say where they are"
@@ -43,12 +47,25 @@ def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like
     return memory[: like.numel()].view(like.shape)
 
 
+def _shared_folder() -> Path:
+    return _SHM_DIR if os.access(_SHM_DIR, os.W_OK) else Path(tempfile.gettempdir())
+
+
+def _is_shared_file(path: Path) -> bool:
+    """Return whether `_allocate_file` made `path`. Anyone can write a path to the store, and ranks overwrite it."""
+    if path.parent != _shared_folder() or not path.name.startswith(_PREFIX) or not path.exists():
+        return False
+    status = path.lstat()
+    return stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1
+
+
 def _allocate_file(nbytes: int) -> str:
     """Create a file with `nbytes` preallocated and return its path."""
-    folder = _SHM_DIR if os.access(_SHM_DIR, os.W_OK) else None
-    descriptor, path = tempfile.mkstemp(prefix="geartrain-", dir=folder)
+    descriptor, path = tempfile.mkstemp(prefix=_PREFIX, dir=_shared_folder())
     try:
-        os.posix_fallocate(descriptor, 0, nbytes)
+        os.ftruncate(descriptor, nbytes)
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(descriptor, 0, nbytes)
     except OSError as error:
         Path(path).unlink()
         raise RunError(

@@ -19,10 +19,13 @@ import socket
 import struct
 import sys
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
+
+from geartrain.common.platforms import IS_LINUX
+from geartrain.engines.launch.linux import libc
 
 Address = tuple[str, int]
 
@@ -30,7 +33,7 @@ MAX_PACKETS_PER_CALL = 256
 """Packets per system call, chosen so that the call overhead is negligible."""
 _UDP_SEGMENT, _UDP_GRO = 103, 104
 _MAX_SEGMENTS, _MAX_GSO_BYTES, _HEADER_BYTES = 64, 65_535, 42  # limits of one offloaded send
-_INT, _CONTROL = struct.Struct("=i"), socket.CMSG_SPACE(4)
+_INT = struct.Struct("=i")
 _RETRY_ERRNOS = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS})
 _IOVEC = np.dtype([("base", np.uint64), ("length", np.uint64)])
 _MMSGHDR = np.dtype(
@@ -48,7 +51,6 @@ _MMSGHDR = np.dtype(
         ("gap_3", np.uint32),
     ]
 )
-_libc: Any = ctypes.CDLL(None, use_errno=True)
 
 
 class PacketSocket(Protocol):
@@ -63,13 +65,13 @@ class PacketSocket(Protocol):
 
 def supports_mmsg() -> bool:
     """Return whether `sendmmsg` and `recvmmsg` are available with the expected struct layout."""
-    fits = sys.platform == "linux" and sys.byteorder == "little" and ctypes.sizeof(ctypes.c_void_p) == 8
-    return fits and hasattr(_libc, "sendmmsg") and hasattr(_libc, "recvmmsg")
+    fits = IS_LINUX and sys.byteorder == "little" and ctypes.sizeof(ctypes.c_void_p) == 8
+    return fits and hasattr(libc, "sendmmsg") and hasattr(libc, "recvmmsg")
 
 
 def enable_udp_offload(sock: socket.socket) -> bool:
     """Try to enable UDP segmentation and receive offload on `sock`, and return whether it worked."""
-    if sys.platform != "linux":
+    if not IS_LINUX:
         return False
     try:
         sock.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)
@@ -118,7 +120,7 @@ class OffloadPacketSocket:
         num_received, coalesced = 0, self._coalesced
         while len(buffer) - num_received >= _MAX_SEGMENTS:
             try:
-                size, ancillary, *_ = self._sock.recvmsg_into([coalesced.data], _CONTROL)
+                size, ancillary, *_ = self._sock.recvmsg_into([coalesced.data], socket.CMSG_SPACE(_INT.size))
             except OSError as error:
                 if error.errno in _RETRY_ERRNOS:
                     break
@@ -187,7 +189,7 @@ class MmsgPacketSocket:
         buffers.headers["name"] = self._names.ctypes.data + target * self._names.shape[1]
         while done < len(packets):
             count = buffers.set_rows(packets[done : done + MAX_PACKETS_PER_CALL])
-            sent = self._checked(_libc.sendmmsg(self._sock.fileno(), buffers.pointer, count, 0))
+            sent = self._checked(libc.sendmmsg(self._sock.fileno(), buffers.pointer, count, 0))
             done += sent
             if sent < count:
                 break
@@ -197,7 +199,7 @@ class MmsgPacketSocket:
         buffers = self._in
         count = buffers.set_rows(buffer[:MAX_PACKETS_PER_CALL])
         num_received = self._checked(
-            _libc.recvmmsg(self._sock.fileno(), buffers.pointer, count, socket.MSG_DONTWAIT, None)
+            libc.recvmmsg(self._sock.fileno(), buffers.pointer, count, socket.MSG_DONTWAIT, None)
         )
         lengths[:num_received] = buffers.headers["length"][:num_received]
         return num_received

@@ -233,6 +233,8 @@ class FailureExplainer:
 
 _NO_CUDA_MESSAGES = (
     "not compiled with CUDA",
+    "No CUDA GPUs are available",
+    "Cannot re-initialize CUDA",
     "Found no NVIDIA driver",
     "not linked with support for cuda",
     "attribute '_cuda_",
@@ -244,7 +246,7 @@ def suggest_fix(error: BaseException) -> str:
     text = _safe_str(error)
     if any(words in text for words in _NO_CUDA_MESSAGES):
         return (
-            "  this host has no CUDA\n"
+            "  simulations do not use the host's GPUs\n"
             "  change:  leave out --no-fake-cuda, and the script has the cluster's GPUs, computed on the CPU"
         )
     return unsupported.suggest_workaround(f"{type(error).__name__}: {text}")

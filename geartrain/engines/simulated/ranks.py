@@ -18,6 +18,7 @@ from geartrain.common.torch_compat import clear_thread_world, register_groups, s
 from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
 from geartrain.engines.simulated.core.scheduler import SimThread
 from geartrain.engines.simulated.fabric import Fabric, RankState, SimThreadState
+from geartrain.engines.simulated.isolation import host_gpus_hidden
 from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.rendezvous import PeerLost
 from geartrain.perf.capture import accounting
@@ -222,7 +223,7 @@ def simulated_process() -> Iterator[None]:
     torch.set_num_threads(1)
     gc.set_threshold(max(thresholds[0], GC_THRESHOLD) if thresholds[0] else 0, *thresholds[1:])
     try:
-        with worlds_per_thread():
+        with worlds_per_thread(), host_gpus_hidden():
             yield
     finally:
         torch.set_num_threads(num_threads)

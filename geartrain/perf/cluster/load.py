@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 import tomlkit
 
 from geartrain.common.errors import ClusterError, UnknownNameError
@@ -104,12 +105,8 @@ def local_cluster() -> Cluster:
     Any number of ranks may be placed; that more ranks than cores slow each other down is not modelled.
     """
     cores = os.cpu_count() or 1
-    try:
-        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        measured = f"{cores} cores and memory: the operating system"
-    except (AttributeError, OSError, ValueError):
-        memory = 8 * 2**30
-        measured = f"{cores} cores: the operating system; memory of 8 GiB: chosen, as the system does not tell"
+    memory = psutil.virtual_memory().total
+    measured = f"{cores} cores and memory: the operating system"
     core = Device(
         name="cpu",
         flops={"fp32": 32e9, "fp64": 16e9},

@@ -18,8 +18,8 @@ MACHINES = [
         name=f"node-{number}",
         interfaces={"lo": "127.0.0.1", "eth0": f"10.77.0.{number + 1}", "eth1": f"10.90.{number}.1"},
         default="eth0",
-        asked="",
-        rates={},
+        requested_interface="",
+        link_bandwidths={},
         ports=(32768, 60999),
         versions={"torch": "2.13.0"},
         devices=(),
@@ -43,18 +43,23 @@ def unreachable_pairs(*machines):
     [
         (MACHINES, {}, UNIFORM_BANDWIDTHS, []),
         (
-            with_changes(1, asked="eth1"),
+            with_changes(1, requested_interface="eth1"),
             unreachable_pairs(1),
             UNIFORM_BANDWIDTHS,
             ["node-1: wrong interface: GLOO_SOCKET_IFNAME=eth1, but no other"],
         ),
         (
-            with_changes(1, asked="ib0"),
+            with_changes(1, requested_interface="ib0"),
             {},
             UNIFORM_BANDWIDTHS,
             ["node-1: wrong interface: GLOO_SOCKET_IFNAME=ib0, but it has none"],
         ),
-        (with_changes(1, asked="eth1"), {}, UNIFORM_BANDWIDTHS, []),  # another network that joins them, too
+        (
+            with_changes(1, requested_interface="eth1"),
+            {},
+            UNIFORM_BANDWIDTHS,
+            [],
+        ),  # another network that joins them, too
         (
             MACHINES,
             unreachable_pairs(2),
@@ -87,7 +92,12 @@ def unreachable_pairs(*machines):
             UNIFORM_BANDWIDTHS,
             ["different versions of torch: 2.9.1 on node-0; 2.13.0 on"],
         ),
-        (with_changes(2, ahead=-40.0), {}, UNIFORM_BANDWIDTHS, ["node-2: its clock is 40 s behind that of node-0"]),
+        (
+            with_changes(2, clock_offset=-40.0),
+            {},
+            UNIFORM_BANDWIDTHS,
+            ["node-2: its clock is 40 s behind that of node-0"],
+        ),
         (
             with_changes(2, devices=("H100",)),
             {},

@@ -43,6 +43,8 @@ def spawn_orphan(pids: str) -> None:
         os.setsid()
         time.sleep(60)
         os._exit(0)
+    while os.getsid(pid) != pid:
+        time.sleep(0.01)
     Path(pids).write_text(str(pid))
 
 

@@ -11,9 +11,8 @@ from geartrain.engines.launch.hosts import (
     LaunchTopology,
     assign_exclusive_devices,
     configure_interfaces,
-    ipv4_interfaces,
 )
-from geartrain.engines.launch.loopback import LOOPBACK_ENV
+from geartrain.engines.launch.loopback import LOOPBACK_ENV, ipv4_interfaces
 from tests.engines.launch.launching import free_port, srun
 
 ALL = ("gpu-a", "gpu-b")

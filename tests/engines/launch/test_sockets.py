@@ -28,11 +28,11 @@ class ListSocketsProgram:
 
     Attributes:
         root: the process that started the run.
-        survives_loss: see `Survives`; such a run has a store of its own.
+        on_lost_worker: "survives" selects our supervisor, which creates its own store, instead of torchrun's agent.
     """
 
     root: int
-    survives_loss: bool = False
+    on_lost_worker: str = "fails"
 
     def __call__(self, ctx):
         ctx.datagrams(64)
@@ -42,10 +42,10 @@ class ListSocketsProgram:
         return found
 
 
-@pytest.mark.parametrize("survives_loss", [False, True])
-def test_real_run_listens_only_on_loopback(survives_loss, monkeypatch):
+@pytest.mark.parametrize("on_lost_worker", ["fails", "survives"])
+def test_real_run_listens_only_on_loopback(on_lost_worker, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth0")
-    look = ListSocketsProgram(os.getpid(), survives_loss)
+    look = ListSocketsProgram(os.getpid(), on_lost_worker)
     results = RealEngine("cpu").run(look, load_cluster("local"), workers=2).results
     assert results == [{"127.0.0.1"}] * 2
 

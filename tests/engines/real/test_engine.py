@@ -1,6 +1,8 @@
 """Tests of the real engine's collectives, context and logs."""
 
+import threading
 import time
+from functools import partial
 
 import pytest
 import torch
@@ -138,7 +140,7 @@ def test_unsupported_configuration_raises():
         run(programs.streams, meta=True)
     with pytest.raises(ConfigurationError, match="engine real does not support; the simulated one does"):
         RealEngine().run(programs.streams, load_cluster("examples/clusters/faults.toml"), workers=2)
-    with pytest.raises(ConfigurationError, match="top of a module"):
-        run(lambda ctx: None)
+    with pytest.raises(ConfigurationError, match="cannot be pickled"):
+        run(partial(print, threading.Lock()))
     with pytest.raises(PlacementError):
         run(programs.streams, 0)

@@ -12,13 +12,22 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from multiprocessing import Pipe
-from multiprocessing.connection import Connection, answer_challenge, deliver_challenge
-from typing import TypeVar
+from typing import Annotated, TypeVar
+
+from pydantic import Field
 
 from geartrain.common.errors import RunError
+from geartrain.common.platforms import require_posix
+from geartrain.engines.launch.authentication import (
+    SignedConnection,
+    accept_ranks,
+    connect,
+    connection_pair,
+    derive_key,
+    load_secret,
+)
 from geartrain.engines.launch.environment import detect_launcher
-from geartrain.engines.launch.hosts import LaunchTopology, configure_interfaces, join_launch
+from geartrain.engines.launch.hosts import LaunchTopology, configure_interfaces, join_launch, read_store_value
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV
 from geartrain.engines.launch.multinode.coordinator import Coordinator
 from geartrain.engines.launch.multinode.messages import CommandResult
@@ -26,15 +35,10 @@ from geartrain.engines.launch.multinode.slot import LauncherSlot
 from geartrain.engines.launch.rank_process import IN_RANK_ENV
 
 T = TypeVar("T")
+_Port = Annotated[int, Field(gt=0, lt=65536)]
 
 _KEY = "geartrain/command"
 _CONNECT_TIMEOUT = 60.0  # Seconds to connect to the coordinator after rendezvous; chosen.
-_KEEPALIVE_OPTIONS = {
-    "TCP_KEEPIDLE": 10,
-    "TCP_KEEPINTVL": 5,
-    "TCP_KEEPCNT": 4,
-    "TCP_USER_TIMEOUT": 30_000,
-}  # half a minute; chosen
 _command_ids = itertools.count()  # all processes give the same commands in the same order
 
 
@@ -68,18 +72,19 @@ def run_across_launch(command: Callable[[], T]) -> T:
     launch_env = detect_launcher()
     if launch_env is None or not is_multiprocess_launch() or _state.coordinator is not None:
         return command()
+    require_posix("a run on real processes")
+    secret = load_secret()
     store, topology = join_launch(launch_env)
     configure_interfaces(topology)
     key = f"{_KEY}/{next(_command_ids)}"
     if launch_env.rank:
-        connection = _connect(topology, *json.loads(store.get(key)))
-        result = LauncherSlot(connection, topology.host_infos[launch_env.rank].name, _rank_environ(topology)).serve()
+        result = _serve_coordinator(topology, secret, *read_store_value(store, key, tuple[_Port, str]))
         if result.error is not None:
             raise RunError(result.error)
         value: T = result.value
         return value
     print(f"geartrain: {topology}", file=sys.stderr)
-    with _coordinating(topology, lambda port, secret: store.set(key, json.dumps([port, secret]))) as leader:
+    with _coordinating(topology, secret, lambda port, salt: store.set(key, json.dumps([port, salt]))) as leader:
         try:
             value = command()
         except BaseException as error:
@@ -91,14 +96,38 @@ def run_across_launch(command: Callable[[], T]) -> T:
         return value
 
 
+def _serve_coordinator(topology: LaunchTopology, secret: bytes, port: int, salt: str) -> CommandResult:
+    """Connect to the coordinator and host its ranks until the command ends."""
+    launch_key = derive_key(secret, "launch", salt.encode())
+    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
+    connection = connect((address, port), launch_key, topology.env.rank, _CONNECT_TIMEOUT)
+    return _make_slot(topology, connection, launch_key).serve()
+
+
+def _make_slot(topology: LaunchTopology, connection: SignedConnection, launch_key: bytes) -> LauncherSlot:
+    machine = topology.host_infos[topology.env.rank].name
+    return LauncherSlot(connection, machine, _rank_environ(topology), derive_key(launch_key, "objects"))
+
+
 @contextmanager
-def _coordinating(topology: LaunchTopology, publish: Callable[[int, str], None]) -> Iterator[Coordinator]:
-    """Yield the coordinator once all slots are connected. The local slot runs in a thread."""
-    coordinator_end, slot_end = Pipe()
-    slot = LauncherSlot(slot_end, topology.host_infos[0].name, _rank_environ(topology))
-    thread = threading.Thread(target=slot.serve, name="slot", daemon=True)
+def _coordinating(
+    topology: LaunchTopology, secret: bytes, publish: Callable[[int, str], None]
+) -> Iterator[Coordinator]:
+    """Yield the coordinator once all slots are connected. The local slot runs in a thread.
+
+    Args:
+        publish: Announces the port and a public salt, which gives each launch its own keys.
+    """
+    salt = secrets.token_hex(16)
+    launch_key = derive_key(secret, "launch", salt.encode())
+    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else ""
+    with socket.create_server((address, 0), backlog=socket.SOMAXCONN) as server:
+        publish(server.getsockname()[1], salt)
+        connections = accept_ranks(server, launch_key, range(1, topology.env.size), _CONNECT_TIMEOUT)
+    coordinator_end, slot_end = connection_pair()
+    thread = threading.Thread(target=_make_slot(topology, slot_end, launch_key).serve, name="slot", daemon=True)
     thread.start()
-    _state.coordinator = Coordinator(topology, [coordinator_end, *_accept(topology, publish)])
+    _state.coordinator = Coordinator(topology, [coordinator_end, *connections])
     try:
         yield _state.coordinator
     finally:
@@ -109,44 +138,3 @@ def _coordinating(topology: LaunchTopology, publish: Callable[[int, str], None])
 def _rank_environ(topology: LaunchTopology) -> dict[str, str]:
     """Return the environment for ranks, restricted to loopback on a single node."""
     return {**os.environ, **(LOOPBACK_ENV if topology.num_machines == 1 else {})}
-
-
-def _accept(topology: LaunchTopology, publish: Callable[[int, str], None]) -> list[Connection]:
-    """Accept a connection from each other process and return them in rank order.
-
-    Messages are unpickled, so peers must authenticate with a secret from the launch's store.
-    """
-    secret, connections = secrets.token_hex(32), dict[int, Connection]()
-    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else ""
-    with socket.create_server((address, 0), backlog=topology.env.size) as server:
-        server.settimeout(_CONNECT_TIMEOUT)
-        publish(server.getsockname()[1], secret)
-        while len(connections) < topology.env.size - 1:
-            sock, _ = server.accept()
-            connection = _keepalive_connection(sock)
-            try:
-                deliver_challenge(connection, secret.encode())
-                answer_challenge(connection, secret.encode())
-                connections[int(connection.recv_bytes(16))] = connection
-            except Exception:
-                connection.close()  # Authentication failed.
-    return [connections[rank] for rank in sorted(connections)]
-
-
-def _keepalive_connection(sock: socket.socket) -> Connection:
-    """Wrap `sock` in a connection with no timeout that detects a dead peer through TCP keepalive."""
-    sock.settimeout(None)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in _KEEPALIVE_OPTIONS.items():
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-    return Connection(sock.detach())
-
-
-def _connect(topology: LaunchTopology, port: int, secret: str) -> Connection:
-    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
-    connection = _keepalive_connection(socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT))
-    answer_challenge(connection, secret.encode())
-    deliver_challenge(connection, secret.encode())
-    connection.send_bytes(str(topology.env.rank).encode())
-    return connection

@@ -12,13 +12,13 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from geartrain.common.errors import RunError
+from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.hosts import LaunchTopology
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
 from geartrain.engines.launch.multinode.assignment import RankAssignment, assign_ranks
@@ -50,7 +50,7 @@ class Coordinator:
         connections: One connection per process, in rank order.
     """
 
-    def __init__(self, topology: LaunchTopology, connections: Sequence[Connection]) -> None:
+    def __init__(self, topology: LaunchTopology, connections: Sequence[SignedConnection]) -> None:
         self.topology = topology
         self._slots = [_SlotConnection(self, connection) for connection in connections]
 
@@ -75,7 +75,7 @@ class Coordinator:
 class _SlotConnection:
     """The coordinator's end of the connection to a slot."""
 
-    def __init__(self, coordinator: Coordinator, connection: Connection) -> None:
+    def __init__(self, coordinator: Coordinator, connection: SignedConnection) -> None:
         self._connection, self._send_lock = connection, threading.Lock()
         self._clocks: queue.SimpleQueue[float | None] = queue.SimpleQueue()
         self.processes: dict[int, RemoteProcess] = {}
@@ -105,7 +105,8 @@ class _SlotConnection:
         try:
             while True:
                 self._handle_message(self._connection.recv())
-        except (EOFError, OSError):
+        except OSError:
+            self._connection.close()
             self.lost = True
             self._clocks.put(None)
             for process in self.processes.values():
@@ -132,7 +133,7 @@ class RemoteProcess:
     """Handle for a rank's process in a slot. Implements `ProcessHandle`.
 
     Args:
-        connection: Connection to the slot.
+        connection: SignedConnection to the slot.
         folder: Local run folder that mirrors the rank's files.
         clock_offset: Seconds by which the slot's clock is ahead.
     """
@@ -166,21 +167,13 @@ class RemoteProcess:
             self._ended.set()
             os.close(self._write)
 
-    def is_alive(self) -> bool:
-        return not self._ended.is_set()
-
-    def join(self, timeout: float | None = None) -> None:
+    def wait(self, timeout: float) -> int | None:
         self._ended.wait(timeout)
-
-    def terminate(self) -> None:
-        self.send_signal(15)
-
-    def kill(self) -> None:
-        self.send_signal(9)
+        return self.exitcode
 
     def send_signal(self, signum: int) -> None:
         """Send a signal to the process if it is alive."""
-        if self.is_alive():
+        if not self._ended.is_set():
             self._connection.send_message(SignalRank(self.process_id, signum))
 
     def __del__(self) -> None:
@@ -204,9 +197,6 @@ class SlotHosts:
     def machines(self, job: RankJob) -> tuple[int, ...]:
         return self._assignment.machines
 
-    def clean(self) -> None:
-        """Do nothing: each slot cleans up as soon as a rank exits."""
-
     def start(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> RemoteProcess:
         slot = self._assignment.slots[rank]
         connection, clock_offset = self._slots[slot], self._clock_offsets[slot]
@@ -219,7 +209,7 @@ class SlotHosts:
         process = self._ranks[rank] = RemoteProcess(connection, rank, job.folder, clock_offset)
         connection.processes[process.process_id] = process
         prefix = f"[{rank}] " if prefix_output else ""
-        job = replace(job, origin=origin + clock_offset, clock_offset=clock_offset, environ={})
+        job = replace(job, origin=origin + clock_offset, clock_offset=clock_offset, environ={}, signing_key=b"")
         connection.send_message(StartRank(process.process_id, rank, job, rank_env, prefix))
         return process
 

@@ -6,18 +6,20 @@ import multiprocessing
 import os
 import pickle
 import shutil
-import signal
 import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from geartrain.engines.launch.authentication import SignedConnection
+from geartrain.engines.launch.children import GRACE_PERIOD, ChildProcess, is_stopped, stop_processes
 from geartrain.engines.launch.cleanup import new_run_folder
-from geartrain.engines.launch.local import GRACE_PERIOD, single_omp_thread, start_fork_server
+from geartrain.engines.launch.local import start_fork_server
 from geartrain.engines.launch.multinode.messages import (
     ClockReply,
     ClockRequest,
@@ -29,9 +31,8 @@ from geartrain.engines.launch.multinode.messages import (
     SignalRank,
     StartRank,
 )
-from geartrain.engines.launch.rank_process import RankJob, create_steps_file, kill_process_group, read_steps
+from geartrain.engines.launch.rank_process import RankJob, create_steps_file, read_steps
 from geartrain.engines.launch.supervisor import run_rank_with_env
-from geartrain.engines.launch.watchdog import procfs
 from geartrain.engines.launch.watchdog.heartbeat import HEARTBEAT_INTERVAL, read_heartbeats
 
 _CHUNK = 1 << 16  # bytes that are read from a rank's output at a time; chosen
@@ -46,9 +47,13 @@ class LauncherSlot:
         connection: Connection to the coordinator. If it breaks, the ranks are killed.
         machine: Name of this host.
         environ: Environment for the ranks.
+        signing_key: See `RankJob`.
     """
 
-    def __init__(self, connection: Connection, machine: str, environ: Mapping[str, str]) -> None:
+    def __init__(
+        self, connection: SignedConnection, machine: str, environ: Mapping[str, str], signing_key: bytes
+    ) -> None:
+        self._signing_key = signing_key
         self._connection, self._machine, self._environ = connection, machine, environ
         self._send_lock = threading.Lock()
         self._ranks: dict[int, _SlotRank] = {}
@@ -62,20 +67,22 @@ class LauncherSlot:
                     result: CommandResult = pickle.loads(request.result)
                     return result
                 self._handle_request(request)
-        except (EOFError, OSError):
+        except OSError:
             return CommandResult(error="the first process of the launch has ended, or cannot be reached any more")
         finally:
             for rank in self._ranks.values():
                 rank.kill()
+            self._connection.close()
 
     def _handle_request(self, request: Any) -> None:
         match request:
             case ClockRequest():
                 self.send_message(ClockReply(time.monotonic()))
             case StartRank():
-                self._ranks[request.process] = _SlotRank(self, request, self._machine, self._environ)
+                job = replace(request.job, environ=self._environ, signing_key=self._signing_key)
+                self._ranks[request.process] = _SlotRank(self, replace(request, job=job), self._machine)
             case SignalRank():
-                self._ranks[request.process].send_signal(request.signum)
+                self._ranks[request.process].process.send_signal(request.signum)
 
     def send_message(self, message: Any) -> None:
         """Send `message` to the coordinator. This is thread-safe."""
@@ -86,58 +93,42 @@ class LauncherSlot:
 class _SlotRank:
     """A rank's process, with threads that forward its output and local run folder to the coordinator."""
 
-    def __init__(self, slot: LauncherSlot, request: StartRank, machine: str, environ: Mapping[str, str]) -> None:
+    def __init__(self, slot: LauncherSlot, request: StartRank, machine: str) -> None:
         self._slot, self._machine, self._process_id, self._rank = slot, machine, request.process, request.rank
         self._folder = new_run_folder()
         self._file_versions: dict[str, tuple[int, int]] = {}
         self._size = len(request.job.roles)
         create_steps_file(self._folder, self._size)
-        job = replace(request.job, folder=self._folder, environ=environ)
-        context = multiprocessing.get_context("forkserver")
-        pipes = [context.Pipe(duplex=False) for _ in range(2)]
-        self._process = context.Process(
-            target=_run, args=(job, dict(request.rank_env), *(write for _, write in pipes)), name=f"rank {self._rank}"
+        job = replace(request.job, folder=self._folder)
+        pipes = [multiprocessing.Pipe(duplex=False) for _ in range(2)]
+        start_fork_server()
+        self.process = ChildProcess(
+            "forkserver", partial(_run, job, dict(request.rank_env)), *(write for _, write in pipes)
         )
-        with single_omp_thread():
-            start_fork_server()
-            self._process.start()
         self._output_threads = []
-        for stream, (read, write) in enumerate(pipes, start=1):
-            write.close()
+        for stream, (read, _) in enumerate(pipes, start=1):
             thread = threading.Thread(
                 target=self._forward_output, args=(read, stream, request.prefix.encode()), daemon=True
             )
             thread.start()
             self._output_threads.append(thread)
-        threading.Thread(target=self._monitor, daemon=True).start()
-
-    def send_signal(self, signum: int) -> None:
-        """Send a signal to the process if it is alive."""
-        if self._process.is_alive() and self._process.pid:
-            with suppress(ProcessLookupError):
-                os.kill(self._process.pid, signum)
+        self._monitor_thread = threading.Thread(target=self._monitor, daemon=True)
+        self._monitor_thread.start()
 
     def kill(self) -> None:
         """Kill the process and its children, and remove its folder."""
-        self.send_signal(signal.SIGKILL)
-        self._process.join(GRACE_PERIOD)
-        self._clean()
+        stop_processes([self.process], grace=0)
+        self._monitor_thread.join(GRACE_PERIOD)
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    def _clean(self) -> None:
-        if self._process.pid and not self._process.is_alive():
-            kill_process_group(self._process.pid)
-
     def _monitor(self) -> None:
-        while self._process.is_alive():
+        while (status := self.process.wait(HEARTBEAT_INTERVAL)) is None:
             self._send_update()
-            self._process.join(HEARTBEAT_INTERVAL)
-        self._clean()
         for thread in self._output_threads:
             thread.join(HEARTBEAT_INTERVAL)  # a process in a session of its own may hold them open
         self._send_update()
         shutil.rmtree(self._folder, ignore_errors=True)
-        self._slot.send_message(RankExited(self._process_id, self._process.exitcode or 0))
+        self._slot.send_message(RankExited(self._process_id, status))
 
     def _send_update(self) -> None:
         """Send the rank's step, heartbeat and changed files to the coordinator."""
@@ -151,7 +142,7 @@ class _SlotRank:
                 files[path.name] = path.read_bytes()
         beat = read_heartbeats(self._folder, self._size)[self._rank]
         if beat is not None:
-            beat = replace(beat, machine=self._machine, stopped=procfs.is_stopped(beat.pid))
+            beat = replace(beat, machine=self._machine, stopped=is_stopped(beat.pid))
         self._slot.send_message(RankUpdate(self._process_id, read_steps(self._folder)[self._rank], beat, files))
 
     def _forward_output(self, read: Connection, stream: int, prefix: bytes) -> None:

@@ -10,7 +10,9 @@ import os
 import socket
 import struct
 
-_libc = ctypes.CDLL(None, use_errno=True)
+from geartrain.common.platforms import IS_LINUX
+from geartrain.engines.launch.linux import libc
+
 _BYTES = struct.Struct("QQ")  # tcpi_bytes_acked, tcpi_bytes_received
 _OFFSET = 120  # of these two in struct tcp_info, since Linux 4.1
 _FAMILIES = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(20, 24)}
@@ -24,7 +26,7 @@ def bytes_by_connection() -> dict[str, int]:
         ends = [_endpoint(fd, libc_function) for libc_function in ("getsockname", "getpeername")]
         info = ctypes.create_string_buffer(_OFFSET + _BYTES.size)
         size = ctypes.c_uint32(len(info))
-        if None in ends or _libc.getsockopt(fd, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)):
+        if None in ends or libc.getsockopt(fd, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)):
             continue
         if size.value == len(info):
             byte_counts[f"{ends[0]}>{ends[1]}"] = sum(_BYTES.unpack_from(info, _OFFSET))
@@ -39,7 +41,7 @@ def reverse_connection(connection: str) -> str:
 
 def _socket_fds() -> list[int]:
     fds = []
-    for name in os.listdir("/proc/self/fd") if os.path.isdir("/proc/self/fd") else ():
+    for name in os.listdir("/proc/self/fd") if IS_LINUX else ():
         try:
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 fds.append(int(name))
@@ -52,7 +54,7 @@ def _endpoint(descriptor: int, libc_function: str) -> str | None:
     """Return an endpoint's address and port via libc, as Python's `socket` may change blocking mode."""
     data = ctypes.create_string_buffer(128)
     size = ctypes.c_uint32(len(data))
-    if getattr(_libc, libc_function)(descriptor, data, ctypes.byref(size)):
+    if getattr(libc, libc_function)(descriptor, data, ctypes.byref(size)):
         return None
     family, port = struct.unpack_from("=H", data)[0], struct.unpack_from("!H", data, 2)[0]
     return f"{data.raw[_FAMILIES[family]].hex()}:{port}" if family in _FAMILIES else None

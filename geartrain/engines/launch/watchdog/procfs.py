@@ -1,19 +1,15 @@
-"""Process and thread statistics from Linux's `/proc`."""
+"""Per-thread statistics from Linux's `/proc`, which psutil does not provide."""
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 _PROC = Path("/proc")
 AVAILABLE = Path("/proc/self/task").is_dir()
 """Whether this system provides per-thread statistics in `/proc`."""
-
-
-def is_stopped(pid: int) -> bool:
-    """Whether a process was stopped by a signal (SIGSTOP, Ctrl-Z); one that a debugger holds does not count."""
-    return _stat(_PROC / str(pid))[:1] == ["T"]
 
 
 def sleep_id(thread: int) -> int | None:
@@ -30,6 +26,8 @@ def voluntary_switches(thread: int) -> int:
 
 def thread_cpu_time(thread: int) -> float:
     """Return a thread's CPU seconds to 0.01 s, or 0 once it has exited."""
+    if not AVAILABLE:
+        return time.process_time() - time.thread_time()  # An upper bound: all threads but the caller.
     return _ticks(_stat(_PROC / "self" / "task" / str(thread))) / os.sysconf("SC_CLK_TCK")
 
 
@@ -62,6 +60,7 @@ def descendant_activity() -> tuple[int, int]:
 
 
 def _descendants(pid: int) -> Iterator[int]:
+    # psutil reads a file for every process on the host, which takes seconds while a spinning thread holds the GIL.
     for task in _PROC.glob(f"{pid}/task/*/children"):
         for child in _read(task).split():
             yield int(child)

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from geartrain.engines.launch.watchdog import procfs
+from geartrain.engines.launch.children import is_stopped
 from geartrain.engines.launch.watchdog.connections import reverse_connection
 from geartrain.engines.launch.watchdog.heartbeat import HEARTBEAT_INTERVAL, Heartbeat, read_heartbeats
 from geartrain.engines.launch.watchdog.verdict import (
@@ -30,7 +30,7 @@ from geartrain.engines.launch.watchdog.verdict import (
     shorten,
 )
 
-_STALE_HEARTBEAT_AGE = 4 * HEARTBEAT_INTERVAL  # Seconds until /proc is consulted; chosen.
+_STALE_HEARTBEAT_AGE = 4 * HEARTBEAT_INTERVAL  # Seconds until the process status is checked; chosen.
 _SUSPEND_THRESHOLD = 10 * HEARTBEAT_INTERVAL  # A longer gap between checks means this process was suspended; chosen.
 
 
@@ -128,12 +128,11 @@ class Watchdog:
             return None
         stalled = now - self._last_progress[rank]
         condition: RankCondition = "waits" if beat.state == "waiting" else "works"
-        if beat.state in ("finished", "lost"):
-            condition = beat.state  # An exit counts as progress: waiting ranks may not have reported yet.
-        elif now - beat.timestamp > _STALE_HEARTBEAT_AGE and (
-            beat.stopped if beat.machine else procfs.is_stopped(beat.pid)
-        ):
+        stale = beat.state != "lost" and now - beat.timestamp > _STALE_HEARTBEAT_AGE
+        if stale and (beat.stopped if beat.machine else is_stopped(beat.pid)):
             condition, stalled = "stopped", min(stalled, now - beat.timestamp)
+        elif beat.state in ("finished", "lost"):
+            condition = beat.state  # An exit counts as progress: waiting ranks may not have reported yet.
         elif beat.state == "running":
             stalled = min(stalled, beat.idle)
             condition = "hangs" if stalled >= self._timeout else "works"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -41,6 +42,16 @@ _DEFAULT_PROPERTIES = {
 """Device properties that cluster files lack: A100 values from NVIDIA's compute capability tables."""
 
 
+def hide_host_gpus() -> None:
+    """Make a CUDA build see no real device, and keep the host's `CUDA_VISIBLE_DEVICES` from limiting fake ones."""
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    if hasattr(core, "_cuda_getDeviceCount"):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            core._cuda_getDeviceCount()  # C++ caches the first count.
+    del os.environ["CUDA_VISIBLE_DEVICES"]
+
+
 class FakeCudaDriver:
     """Manages the fake CUDA devices of one rank.
 
@@ -72,6 +83,7 @@ class FakeCudaDriver:
         cuda._exchange_device, cuda._maybe_exchange_device = self._exchange_device, self._maybe_exchange_device
         cuda._lazy_init = self._wrap_lazy_init(cuda._lazy_init)
         cuda._device_count_nvml = lambda: -1  # NVML would count the real devices
+        cuda._is_in_bad_fork = lambda: False  # A CUDA build sets this if the parent merely counted devices.
         cuda.default_generators = generators
         cuda._cudart = self._runtime()
         cuda.nvtx._nvtx = _NoOpNvtx()

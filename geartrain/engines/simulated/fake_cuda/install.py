@@ -25,7 +25,7 @@ from geartrain.engines.simulated.fake_cuda import (
 from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
 from geartrain.engines.simulated.fake_cuda.device_names import DeviceTranslator, TorchDevicePatch
 from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec
-from geartrain.engines.simulated.fake_cuda.driver import FakeCudaDriver
+from geartrain.engines.simulated.fake_cuda.driver import FakeCudaDriver, hide_host_gpus
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.fake_cuda.kernels import FakeCudaKernels, OpCallback
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
@@ -51,7 +51,7 @@ class FakeCudaReport:
         name = self._driver.devices.name
         if name == "cpu":
             name = "a core of it (a cluster with GPUs gives their times: --cluster dgx-a100)"
-        return f"No GPU here: computing on the CPU, with the timing of {name} and the rules of CUDA and NCCL."
+        return f"Simulated GPU: computing on the CPU, with the timing of {name} and the rules of CUDA and NCCL."
 
 
 def as_cpu_view(tensor: Tensor) -> Tensor:
@@ -76,6 +76,7 @@ def install(
     Raises:
         ConfigurationError: If this PyTorch build is not supported.
     """
+    hide_host_gpus()
     backend.register_backend()
     relabeler, memory, generators = DeviceRelabeler(), FakeCudaMemory(devices.memory), FakeCudaGenerators(devices.count)
     sparse = SparseKernels(relabeler, lambda: driver.index)

@@ -21,6 +21,7 @@ from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geartrain.common.errors import GeartrainError
+from geartrain.common.platforms import IS_POSIX
 from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_file, user_stack
 from geartrain.engines.simulated.core.scheduler import SimThread
 from geartrain.engines.simulated.diagnostics import RankProcessError
@@ -277,4 +278,5 @@ def _reset_after_fork() -> None:
     _thread_local.client = None
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+if IS_POSIX:
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
-import select
 import signal
 import socket
-import sys
 import threading
 import time
 import traceback
-import warnings
 from collections.abc import Callable, Collection, Sequence
-from multiprocessing.connection import Connection, Pipe
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any
 
+import psutil
+
 from geartrain.common.errors import RankFailed
+from geartrain.common.resource_limits import reserve_file_descriptors
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.compiler import disable_compile_for_package
 from geartrain.common.usercode.stack_frames import SourceLocation, user_stack
+from geartrain.engines.launch.children import ChildProcess, is_stopped, stop_processes
 from geartrain.engines.simulated.compute import OpTimeCache, OpTimingMode, SpeedSampler
 from geartrain.engines.simulated.core.scheduler import SimThread
 from geartrain.engines.simulated.desync import DesyncDetector
 from geartrain.engines.simulated.fabric import Fabric, RankState, SimThreadState
 from geartrain.engines.simulated.fake_cuda import FakeGpuSpec
+from geartrain.engines.simulated.hang_detector import IDLE_TIMEOUT
+from geartrain.engines.simulated.isolation import write_output
 from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.node_faults import abort_on_node_loss
 from geartrain.engines.simulated.ranks import run_and_collect
@@ -48,30 +52,26 @@ from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.offload import host_share
 from geartrain.perf.trace.log import RankLog, RunRecord
 
-STACK_SIGNAL = getattr(signal, "SIGRTMIN", signal.SIGURG) + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGURG
-"""Signal that asks a rank process for its call stack."""
 STACK_REPLY_TIMEOUT = 2.0
 """Seconds to wait for a rank's call stack (heuristic). A rank busy in native code may not reply."""
+_DESCRIPTORS_PER_RANK = 8
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a process to exit after it is signaled (heuristic)."""
 
 
-def group_cpu_time(groups: Collection[int]) -> float:
-    """Return the CPU seconds of the live processes in these OS process groups.
+def _stack_signal() -> int:
+    """Return the signal that asks a rank process for its call stack."""
+    return signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGURG
 
-    Without /proc, return a value that always increases.
-    """
-    total, ticks = 0.0, os.sysconf("SC_CLK_TCK")
-    try:
-        candidates = [name for name in os.listdir("/proc") if name.isdigit()]
-    except FileNotFoundError:
-        return time.monotonic()
-    for name in candidates:
-        with contextlib.suppress(OSError, ValueError, IndexError):
-            with open(f"/proc/{name}/stat") as file:
-                fields = file.read().rpartition(")")[2].split()
-            if int(fields[2]) in groups:
-                total += (int(fields[11]) + int(fields[12])) / ticks
+
+def group_cpu_time(groups: Collection[int]) -> float:
+    """Return the CPU seconds of the live processes in these OS process groups."""
+    total = 0.0
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError, psutil.Error):
+            if os.getpgid(pid) in groups:
+                times = psutil.Process(pid).cpu_times()
+                total += times.user + times.system
     return total
 
 
@@ -82,69 +82,63 @@ class CpuTimeMeter:
     busy.
 
     Args:
-        groups: OS process groups of the ranks, which include their child processes.
+        rank_cpu_time: Returns the CPU seconds of the ranks and their child processes.
     """
 
-    def __init__(self, groups: Collection[int]) -> None:
-        self._groups, self._overhead, self._lock = groups, 0.0, threading.Lock()
+    def __init__(self, rank_cpu_time: Callable[[], float]) -> None:
+        self._rank_cpu_time, self._overhead, self._lock = rank_cpu_time, 0.0, threading.Lock()
 
     def __call__(self) -> float:
         with self._lock:
             start_time, parent_time = time.thread_time(), time.process_time() - self._overhead
-            total = parent_time + group_cpu_time(self._groups)
+            total = parent_time + self._rank_cpu_time()
             self._overhead += time.thread_time() - start_time
         return total
 
 
+@dataclass(frozen=True)
 class ForkedRank:
-    """The parent's handle to a forked rank process."""
+    """A forked rank process and the parent's connections to it."""
 
-    def __init__(
-        self, rank: int, pid: int, connection: Connection, thread_socket: socket.socket, stack_reader: Connection
-    ) -> None:
-        self.rank, self.pid, self.connection, self.thread_socket, self._stack_reader = (
-            rank,
-            pid,
-            connection,
-            thread_socket,
-            stack_reader,
-        )
-        self._status: int | None = None
+    rank: int
+    child: ChildProcess
+    connection: Connection
+    thread_socket: socket.socket
+    stack_reader: Connection
 
     def query_stack(self) -> Sequence[SourceLocation]:
         """Return the rank's current call stack, or () if it does not reply in time."""
-        try:
-            os.kill(self.pid, STACK_SIGNAL)
-        except ProcessLookupError:
-            return ()
-        stack: Sequence[SourceLocation] = (
-            self._stack_reader.recv() if self._stack_reader.poll(STACK_REPLY_TIMEOUT) else ()
-        )
-        return stack
-
-    def wait_for_exit(self, timeout: float = 0.0) -> int | None:
-        """Return the exit code (negative for a signal), or None if still running after `timeout` seconds."""
-        deadline = time.monotonic() + timeout
-        while self._status is None:
-            pid, status = os.waitpid(self.pid, os.WNOHANG)
-            if pid:
-                self._status = os.waitstatus_to_exitcode(status)
-            elif time.monotonic() >= deadline:
-                break
-            else:
-                time.sleep(0.005)
-        return self._status
-
-    def kill(self, signum: int) -> None:
-        """Send a signal to the rank and all its child processes."""
-        if self._status is None:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signum)
+        self.child.send_signal(_stack_signal())
+        with contextlib.suppress(EOFError):
+            if self.stack_reader.poll(STACK_REPLY_TIMEOUT):
+                return tuple(self.stack_reader.recv())
+        return ()
 
     def close(self) -> None:
         self.connection.close()
         self.thread_socket.close()
-        self._stack_reader.close()
+        self.stack_reader.close()
+
+
+class StoppedRankDetector:
+    """Fails the run if a signal keeps a rank stopped for `IDLE_TIMEOUT` seconds."""
+
+    def __init__(self, fabric: Fabric, processes: Sequence[ForkedRank]) -> None:
+        self._scheduler, self._processes = fabric.scheduler, processes
+        self._stopped_since: dict[int, float] = {}
+
+    def check(self, cpu_time: Callable[[], float]) -> float:
+        """Return `cpu_time()`, or wall time while a rank is stopped, so that the script is not blamed for idling."""
+        now = time.monotonic()
+        stopped = [process.rank for process in self._processes if is_stopped(process.child.pid)]
+        self._stopped_since = {rank: self._stopped_since.get(rank, now) for rank in stopped}
+        for rank, since in self._stopped_since.items():
+            if now - since >= IDLE_TIMEOUT:
+                message = (
+                    f"rank {rank} was stopped by a signal such as SIGSTOP, and did not resume in {IDLE_TIMEOUT:g} s"
+                )
+                self._scheduler.stop(RankFailed(message, rank=rank))
+        return now if stopped else cpu_time()
 
 
 def fork_ranks(
@@ -152,43 +146,38 @@ def fork_ranks(
 ) -> list[ForkedRank]:
     """Fork one process per rank. Each starts immediately and blocks when it needs the scheduler."""
     processes: list[ForkedRank] = []
-    sys.stdout.flush()
-    sys.stderr.flush()
+    reserve_file_descriptors(_DESCRIPTORS_PER_RANK * fabric.placement.num_ranks)
     # Do this before forking, so that the ranks share the memory it uses.
     disable_compile_for_package("geartrain.engines.simulated")
     traceback.format_stack()  # caches the source files on the stack, which PyTorch reads when seeded
     try:
         for rank in range(fabric.placement.num_ranks):
-            parent_end, child_end = socket.socketpair()
-            thread_socket, child_thread_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-            stack_reader, stack_writer = Pipe(duplex=False)
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore", DeprecationWarning)  # other threads of this process take no part
-                pid = os.fork()
-            if pid == 0:
-                gc.freeze()  # a collection would write to every object, and so copy all memory that the processes share
-                parent_end.close()
-                thread_socket.close()
-                stack_reader.close()
-                for process in processes:
-                    process.close()
-                signal.signal(STACK_SIGNAL, _make_stack_handler(stack_writer))
-                _run_child(
-                    program,
-                    fabric,
-                    compute,
-                    rank,
-                    child_end,
-                    RankProcessState(memory, SharedRegion(memory, rank), child_thread_socket),
-                )
-            child_end.close()
-            child_thread_socket.close()
-            stack_writer.close()
-            processes.append(ForkedRank(rank, pid, Connection(parent_end.detach()), thread_socket, stack_reader))
+            processes.append(_fork_rank(partial(_run_child, program, fabric, compute, rank), rank, memory, processes))
     except BaseException:
         terminate_ranks(processes)
         raise
     return processes
+
+
+def _fork_rank(
+    run: Callable[[Connection, RankProcessState], None], rank: int, memory: SharedMemory, siblings: Sequence[ForkedRank]
+) -> ForkedRank:
+    parent_end, child_end = Pipe()
+    thread_socket, child_thread_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    stack_reader, stack_writer = Pipe(duplex=False)
+
+    def main(connection: Connection, stack_connection: Connection) -> None:
+        thread_socket.close()
+        parent_end.close()
+        stack_reader.close()
+        for sibling in siblings:
+            sibling.close()
+        signal.signal(_stack_signal(), _make_stack_handler(stack_connection))
+        run(connection, RankProcessState(memory, SharedRegion(memory, rank), child_thread_socket))
+
+    with child_thread_socket:
+        child = ChildProcess("fork", main, child_end, stack_writer)
+    return ForkedRank(rank, child, parent_end, thread_socket, stack_reader)
 
 
 def _run_child(
@@ -196,15 +185,14 @@ def _run_child(
     fabric: Fabric,
     compute: ComputeModel | None,
     rank: int,
-    child_end: socket.socket,
+    connection: Connection,
     shared: RankProcessState,
 ) -> None:
     """Set up and run a rank in the forked child process. Never returns."""
     try:
-        os.setpgid(0, 0)
         placement = fabric.placement
         sim_thread = SimThread(rank, "", False)
-        client = SchedulerClient(Connection(child_end.detach()), sim_thread, shared)
+        client = SchedulerClient(connection, sim_thread, shared)
         slowdowns = fabric.fault_schedule.slowdowns(placement.node(rank))
         speed_sampler = SpeedSampler(placement.device_speed(rank), derive_seed(program.seed, rank, "pace"), slowdowns)
         if speed_sampler.varies:
@@ -234,12 +222,7 @@ def _make_stack_handler(stack_writer: Connection) -> Callable[[int, Any], None]:
 
 def terminate_ranks(processes: Sequence[ForkedRank]) -> None:
     """Terminate the remaining rank processes with SIGTERM, then SIGKILL."""
-    for signum in (signal.SIGTERM, signal.SIGKILL):
-        for process in processes:
-            process.kill(signum)
-        deadline = time.monotonic() + EXIT_TIMEOUT
-        if all(process.wait_for_exit(max(0.0, deadline - time.monotonic())) is not None for process in processes):
-            break
+    stop_processes((process.child for process in processes), EXIT_TIMEOUT)
     for process in processes:
         process.close()
 
@@ -252,8 +235,10 @@ def run_forked(program: SimulatedScript, fabric: Fabric, compute: ComputeModel |
     processes = fork_ranks(program, fabric, compute, memory)
     scheduler = fabric.scheduler
     scheduler.on_shutdown = lambda: terminate_ranks(processes)
-    groups = {process.pid for process in processes}
-    scheduler.cpu_time, scheduler.external_cpu_time = CpuTimeMeter(groups), lambda: group_cpu_time(groups)
+    groups = {process.child.pid for process in processes}
+    stopped_ranks = StoppedRankDetector(fabric, processes)
+    scheduler.external_cpu_time = partial(stopped_ranks.check, partial(group_cpu_time, groups))
+    scheduler.cpu_time = CpuTimeMeter(scheduler.external_cpu_time)
     try:
         store = SimulatedStore(fabric)
         results_region, detector = SharedRegion(memory, len(processes)), DesyncDetector()
@@ -264,7 +249,7 @@ def run_forked(program: SimulatedScript, fabric: Fabric, compute: ComputeModel |
         }
 
         def poll_external(seconds: float) -> bool:
-            ready, _, _ = select.select(list(proxy_states), [], [], seconds)
+            ready: list[Any] = wait(list(proxy_states), seconds)
             for thread_socket in ready:
                 proxy_states[thread_socket].accept()
             return bool(ready)
@@ -294,9 +279,9 @@ def _start_proxies(
             try:
                 return proxy.run()
             except RankDisconnected as error:
-                if thread_info.name or process.wait_for_exit(timeout=STACK_REPLY_TIMEOUT) == 0:
+                if thread_info.name or process.child.wait(STACK_REPLY_TIMEOUT) == 0:
                     return None  # a background thread disconnected, or os._exit(0)
-                raise RankFailed(_describe_exit(process.rank, process.wait_for_exit()), rank=process.rank) from error
+                raise RankFailed(_describe_exit(process.rank, process.child.wait(0)), rank=process.rank) from error
 
         sim_thread = fabric.scheduler.add_thread(
             process.rank, thread_info.name, body, daemon=thread_info.daemon, now=thread_info.now
@@ -311,21 +296,14 @@ def _start_proxies(
         process.thread_socket,
         start,
         process.query_stack,
-        process.pid,
-        _write_output,
+        process.child.pid,
+        write_output,
         objects,
         results_region,
         detector,
     )
-    start(NewThreadInfo("", False, False, 0.0, process.pid), process.connection)
+    start(NewThreadInfo("", False, False, 0.0, process.child.pid), process.connection)
     return proxy_state
-
-
-def _write_output(stream: str, text: str) -> None:
-    """Write a rank's output to this process's stdout or stderr."""
-    target = getattr(sys, stream)
-    target.write(text)
-    target.flush()
 
 
 def _describe_exit(rank: int, status: int | None) -> str:

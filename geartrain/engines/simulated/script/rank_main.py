@@ -137,6 +137,7 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
     """Set up this process as if a launcher had started it for the script."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent process handles Ctrl-C
     _reset_exit_handlers()
+    multiprocessing.set_start_method(None, force=True)
     os.environ.update(program.environment[rank])
     prefix = f"[{rank}] " if len(program.environment) > 1 else ""
     streams: Any = sys

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from functools import partial
 
-import torch
-
+from geartrain.common.platforms import require_posix
 from geartrain.common.usercode.main_module import MainModule
+from geartrain.engines.launch.environment import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.diagnostics import FailureExplainer
 from geartrain.engines.simulated.fabric import Fabric
+from geartrain.engines.simulated.isolation import call_in_forkable_process
 from geartrain.engines.simulated.script.preload import preload_torch_modules
 from geartrain.engines.simulated.script.processes import run_forked
 from geartrain.engines.simulated.script.rank_main import SimulatedScript
@@ -31,7 +33,7 @@ def simulate_script(
     seed: int | None = None,
     algorithms: Mapping[str, str] | None = None,
     module: bool = False,
-    fake_cuda: bool | None = None,
+    fake_cuda: bool = True,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -46,45 +48,30 @@ def simulate_script(
             run.
         algorithms: Algorithm for each collective type, overriding the size-based choice.
         module: Whether `script` is a module name, as with `python -m`.
-        fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. None enables this if the host
-            has no GPU.
+        fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. The host's GPUs are never used.
 
     Raises:
         ScriptError: If the script cannot be simulated.
         DeadlockError, CollectiveMismatch, RankFailed: If the run fails. These carry the partial record.
     """
+    require_posix("simulating a script")
     main = MainModule(script, tuple(args), module)
     main.check()
-    preload_torch_modules(main)
-    explain = FailureExplainer()
-    fabric = explain.fabric = Fabric(Placement(cluster, ranks), dict(algorithms or {}), explain)
-    environments = {rank: _torchrun_environment(fabric.placement, rank) for rank in range(ranks)}
-    use_fake_cuda = not torch.cuda.is_available() if fake_cuda is None else fake_cuda
+    placement = Placement(cluster, ranks)
+    nodes = (0,) * ranks if cluster.name == LOCAL else placement.nodes  # its one node per rank only models compute
+    make_env = partial(
+        make_torchrun_env, address="127.0.0.1", port=DEFAULT_MASTER_PORT, run_id="simulated", agent_store=False
+    )
+    environments = {rank: {**make_env(rank, nodes), "OMP_NUM_THREADS": "1"} for rank in range(ranks)}
     run_seed = int.from_bytes(os.urandom(4), "little") if seed is None else seed
-    return run_forked(SimulatedScript(main, environments, run_seed, real_clock, use_fake_cuda), fabric, compute)
+    program = SimulatedScript(main, environments, run_seed, real_clock, fake_cuda)
+    return call_in_forkable_process(partial(_simulate, program, cluster, dict(algorithms or {}), compute))
 
 
-def _torchrun_environment(placement: Placement, rank: int) -> dict[str, str]:
-    """Return the environment variables that torchrun would set for `rank`."""
-    one_machine = placement.cluster.name == LOCAL  # its one node per rank only models compute
-    node_by_rank = [0 if one_machine else placement.node(other) for other in range(placement.num_ranks)]
-    node, nodes = node_by_rank[rank], sorted(set(node_by_rank))
-    peers = [other for other, other_node in enumerate(node_by_rank) if other_node == node]
-    values = {
-        "RANK": rank,
-        "WORLD_SIZE": placement.num_ranks,
-        "LOCAL_RANK": peers.index(rank),
-        "LOCAL_WORLD_SIZE": len(peers),
-        "GROUP_RANK": nodes.index(node),
-        "GROUP_WORLD_SIZE": len(nodes),
-        "ROLE_RANK": rank,
-        "ROLE_WORLD_SIZE": placement.num_ranks,
-        "ROLE_NAME": "default",
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": 29500,
-        "TORCHELASTIC_RESTART_COUNT": 0,
-        "TORCHELASTIC_MAX_RESTARTS": 0,
-        "TORCHELASTIC_RUN_ID": "simulated",
-        "OMP_NUM_THREADS": 1,
-    }
-    return {name: str(value) for name, value in values.items()}
+def _simulate(
+    program: SimulatedScript, cluster: Cluster, algorithms: dict[str, str], compute: ComputeModel | None
+) -> RunRecord:
+    preload_torch_modules(program.main)
+    explain = FailureExplainer()
+    explain.fabric = Fabric(Placement(cluster, len(program.environment)), algorithms, explain)
+    return run_forked(program, explain.fabric, compute)

@@ -7,6 +7,7 @@ memory once it is written.
 from __future__ import annotations
 
 import mmap
+import sys
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from torch import Tensor
 
 from geartrain.common.errors import RunError
 
-_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
+_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 _MAX_MAPPING_BYTES = 1 << 45
 """Bytes of address space to request first, out of the 2^47 that a process has."""
 _MIN_MAPPING_BYTES = 1 << 30

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import psutil
 
-def read_sleep_marker(native_id: int, pid: int | str = "self") -> str:
+from geartrain.common.platforms import IS_LINUX
+
+
+def read_sleep_marker(native_id: int, pid: int | None = None) -> str:
     """Return a marker that stays constant while a thread sleeps, or "" if the thread is runnable.
 
     One sample is not conclusive, since a busy thread also sleeps while another holds the GIL.
     """
-    folder = Path(f"/proc/{pid}/task/{native_id}")
+    if not IS_LINUX:  # Without thread states, wait until the entire process is idle.
+        try:
+            times = psutil.Process(pid).cpu_times()
+        except psutil.Error:
+            return ""
+        return f"{times.user + times.system:.3f}"
+    folder = Path(f"/proc/{pid or 'self'}/task/{native_id}")
     try:
         state = (folder / "stat").read_text().rpartition(")")[2].split()[0]
         return (folder / "schedstat").read_text() if state == "S" else ""

@@ -139,7 +139,9 @@ def test_long_unicode_heartbeats_round_trip(tmp_path):
 
     thread = threading.Thread(target=write)
     thread.start()
-    found = [beat.source_location for _ in range(300) for beat in read_heartbeats(str(tmp_path), 1) if beat is not None]
+    found, deadline = [], time.monotonic() + 10
+    while len(found) < 100 and time.monotonic() < deadline:
+        found += [beat.source_location for beat in read_heartbeats(str(tmp_path), 1) if beat is not None]
     stop.set()
     thread.join()
     assert len(found) > 10 and set(found) <= set(texts)

@@ -171,5 +171,5 @@ def test_profiling_calls_are_noops():
         return str(rank.report)
 
     assert with_fake_gpus(work).startswith(
-        "No GPU here: computing on the CPU, with the timing of NVIDIA A100-SXM4-80GB"
+        "Simulated GPU: computing on the CPU, with the timing of NVIDIA A100-SXM4-80GB"
     )

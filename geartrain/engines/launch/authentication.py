@@ -1,0 +1,235 @@
+"""The secret of a launch, and TCP connections that are authenticated with it.
+
+The handshake consists of three fixed-size messages:
+
+    server -> client    server nonce
+    client -> server    client nonce, rank, client proof
+    server -> client    server proof
+
+The proofs and one key per direction are HMAC-SHA256 values of the secret and everything sent before. Every later
+message is signed too, because anyone who can write to the store could redirect a client and relay its handshake.
+Nothing is encrypted.
+"""
+
+from __future__ import annotations
+
+import hmac
+import itertools
+import os
+import pickle
+import secrets
+import socket
+import tempfile
+import time
+from contextlib import suppress
+from multiprocessing.connection import wait
+from pathlib import Path
+from typing import Any
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.platforms import require_posix
+
+SECRET_ENV = "GEARTRAIN_SECRET"
+_MIN_SECRET_BYTES = 16
+_NONCE_BYTES, _TAG_BYTES, _INT_BYTES = 32, 32, 8
+_HELLO_BYTES = _NONCE_BYTES + _INT_BYTES + _TAG_BYTES
+_MAX_EXTRA_CONNECTIONS = 64  # Beyond this, the oldest unauthenticated connection is closed.
+_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
+"""Socket options that detect a dead peer in about half a minute."""
+_ADVICE = f"  set {SECRET_ENV} to the same value on all machines, e.g. one from `openssl rand -hex 32`"
+
+
+def load_secret() -> bytes:
+    """Return `GEARTRAIN_SECRET`, or else the content of `~/.config/geartrain/secret`, which is created if missing.
+
+    Raises:
+        ConfigurationError: If the secret is too short, or the file is unreadable or accessible to other users.
+    """
+    if SECRET_ENV in os.environ:
+        source, secret = SECRET_ENV, os.fsencode(os.environ[SECRET_ENV]).strip()
+    else:
+        source = os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "geartrain/secret")
+        try:
+            secret = _read_secret_file(Path(source))
+        except OSError as error:
+            raise ConfigurationError(f"cannot use {source} as the secret: {error.strerror}.\n{_ADVICE}") from error
+    if len(secret) < _MIN_SECRET_BYTES:
+        raise ConfigurationError(
+            f"{source} has {len(secret)} characters; a secret needs at least {_MIN_SECRET_BYTES}.\n{_ADVICE}"
+        )
+    return secret
+
+
+def _read_secret_file(path: Path) -> bytes:
+    require_posix("a launch with several processes")
+    if not path.exists():
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # All processes of a launch get here at once. Linking is atomic, also on NFS, so exactly one of them wins.
+        with tempfile.NamedTemporaryFile(dir=path.parent, buffering=0) as draft, suppress(FileExistsError):
+            draft.write(secrets.token_hex(32).encode())
+            os.fsync(draft.fileno())
+            os.link(draft.name, path)
+    with path.open("rb") as file:
+        status = os.fstat(file.fileno())
+        if status.st_uid != os.geteuid() or status.st_mode & 0o077:
+            raise ConfigurationError(
+                f"other users can access the secret in {path}; it must belong to you and have mode 600.\n"
+                f"  delete it to get a new one, or set {SECRET_ENV}"
+            )
+        return file.read().strip()
+
+
+def derive_key(secret: bytes, purpose: str, data: bytes = b"") -> bytes:
+    """Return 32 bytes that only holders of `secret` can compute, and that differ by `purpose` and `data`."""
+    return hmac.digest(secret, purpose.encode() + b"\0" + data, "sha256")
+
+
+class SignedConnection:
+    """Sends objects over a socket, and unpickles only those that the peer signed, in their original order."""
+
+    def __init__(self, sock: socket.socket, send_key: bytes, receive_key: bytes) -> None:
+        sock.settimeout(None)
+        self._sock, self._send_key, self._receive_key = sock, send_key, receive_key
+        self._sent, self._received = itertools.count(), itertools.count()
+
+    def send(self, message: Any) -> None:
+        """Send `message`. This is not thread-safe."""
+        data = pickle.dumps(message)
+        self._sock.sendall(self._sign(len(data).to_bytes(_INT_BYTES)) + self._sign(data))
+
+    def recv(self) -> Any:
+        """Return the next message. Raises `OSError` if the connection is closed or a signature is wrong."""
+        size = int.from_bytes(self._receive_verified(_INT_BYTES))
+        return pickle.loads(self._receive_verified(size))
+
+    def close(self) -> None:
+        self._sock.close()
+
+    def _sign(self, data: bytes) -> bytes:
+        return data + derive_key(self._send_key, str(next(self._sent)), data)
+
+    def _receive_verified(self, size: int) -> bytes:
+        data, tag = _receive_exactly(self._sock, size), _receive_exactly(self._sock, _TAG_BYTES)
+        if not hmac.compare_digest(tag, derive_key(self._receive_key, str(next(self._received)), data)):
+            raise ConnectionError("a message has no valid signature")
+        return data
+
+
+def connection_pair() -> tuple[SignedConnection, SignedConnection]:
+    """Return both ends of a connection within this process."""
+    first, second = socket.socketpair()
+    keys = secrets.token_bytes(32), secrets.token_bytes(32)
+    return SignedConnection(first, *keys), SignedConnection(second, *keys[::-1])
+
+
+def connect(address: tuple[str, int], secret: bytes, rank: int, timeout: float) -> SignedConnection:
+    """Connect to `accept_ranks`. Raises `ConfigurationError` unless both sides have the same secret."""
+    failure = f"process {rank} cannot join the first process at {address[0]}, port {address[1]}"
+    try:
+        sock = socket.create_connection(address, timeout)
+    except OSError as error:
+        raise ConfigurationError(f"{failure}: {error}.\n  `geartrain doctor` checks the network") from error
+    try:
+        hello = secrets.token_bytes(_NONCE_BYTES) + rank.to_bytes(_INT_BYTES)
+        session = derive_key(secret, "session", _receive_exactly(sock, _NONCE_BYTES) + hello)
+        sock.sendall(hello + derive_key(session, "client proof"))
+        if not hmac.compare_digest(_receive_exactly(sock, _TAG_BYTES), derive_key(session, "server proof")):
+            raise ConnectionError("wrong secret")
+    except OSError as error:
+        sock.close()
+        raise ConfigurationError(f"{failure}: authentication failed ({error}).\n{_ADVICE}") from error
+    return _open_session(sock, session, "client", "server")
+
+
+def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: float) -> list[SignedConnection]:
+    """Return an authenticated connection from each of `ranks`, in order. Other connections delay nothing.
+
+    Raises:
+        ConfigurationError: If a rank has not authenticated within `timeout` seconds.
+    """
+    handshakes, deadline = _Handshakes(server, secret, ranks), time.monotonic() + timeout
+    while len(handshakes.joined) < len(ranks) and (remaining := deadline - time.monotonic()) > 0:
+        handshakes.poll(remaining)
+    for sock in handshakes.pending:
+        sock.close()
+    if missing := [rank for rank in ranks if rank not in handshakes.joined]:
+        for connection in handshakes.joined.values():
+            connection.close()
+        raise ConfigurationError(
+            f"process {', '.join(map(str, missing))} of the launch did not authenticate within {timeout:g} s; "
+            f"its output may say why.\n{_ADVICE}"
+        )
+    return [handshakes.joined[rank] for rank in ranks]
+
+
+class _Handshakes:
+    """The server side of concurrent handshakes.
+
+    Attributes:
+        pending: The bytes exchanged so far on each unauthenticated connection, oldest first.
+        joined: Authenticated connections by rank.
+    """
+
+    def __init__(self, server: socket.socket, secret: bytes, ranks: range) -> None:
+        server.setblocking(False)
+        self._server, self._secret, self._ranks = server, secret, ranks
+        self.pending: dict[socket.socket, bytes] = {}
+        self.joined: dict[int, SignedConnection] = {}
+
+    def poll(self, timeout: float) -> None:
+        ready = wait([self._server, *self.pending], timeout)
+        for sock in [sock for sock in self.pending if sock in ready]:
+            try:
+                self._read(sock)
+            except OSError:
+                self._drop(sock)
+        if self._server in ready:
+            with suppress(OSError):
+                self._accept()
+
+    def _accept(self) -> None:
+        if len(self.pending) >= len(self._ranks) + _MAX_EXTRA_CONNECTIONS:
+            self._drop(next(iter(self.pending)))
+        sock, _ = self._server.accept()
+        sock.setblocking(False)
+        self.pending[sock] = secrets.token_bytes(_NONCE_BYTES)
+        sock.sendall(self.pending[sock])
+
+    def _read(self, sock: socket.socket) -> None:
+        missing = _NONCE_BYTES + _HELLO_BYTES - len(self.pending[sock])
+        if not (data := sock.recv(missing)):
+            raise ConnectionError
+        self.pending[sock] += data
+        if len(data) < missing:
+            return
+        transcript, proof = self.pending[sock][:-_TAG_BYTES], self.pending[sock][-_TAG_BYTES:]
+        session = derive_key(self._secret, "session", transcript)
+        if not hmac.compare_digest(proof, derive_key(session, "client proof")):
+            raise ConnectionError
+        rank = int.from_bytes(transcript[-_INT_BYTES:])
+        if rank not in self._ranks or rank in self.joined:
+            raise ConnectionError
+        sock.sendall(derive_key(session, "server proof"))
+        self.joined[rank] = _open_session(sock, session, "server", "client")
+        del self.pending[sock]
+
+    def _drop(self, sock: socket.socket) -> None:
+        del self.pending[sock]
+        sock.close()
+
+
+def _open_session(sock: socket.socket, session: bytes, role: str, peer_role: str) -> SignedConnection:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE_OPTIONS.items():
+        if hasattr(socket, option):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    return SignedConnection(sock, derive_key(session, role), derive_key(session, peer_role))
+
+
+def _receive_exactly(sock: socket.socket, size: int) -> bytes:
+    data = bytearray()
+    while len(data) < size:
+        if not (chunk := sock.recv(min(size - len(data), 1 << 20))):
+            raise ConnectionError("connection closed")
+        data += chunk
+    return bytes(data)

@@ -1,0 +1,83 @@
+"""Uses the main features and prints each outcome as JSON. It deliberately has no main guard."""
+
+import importlib
+import json
+import os
+import sys
+from pathlib import Path
+
+import torch
+
+if os.environ.get("PRETEND_PLATFORM") == "windows":
+    del sys.modules["torch._C._distributed_c10d"].HashStore
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError
+
+SCRIPT = """
+import threading, torch, torch.distributed as dist
+dist.init_process_group("nccl")
+torch.cuda.set_device(dist.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2).cuda())
+for batch in torch.utils.data.DataLoader(torch.ones(2, 2), num_workers=1):
+    model(batch.cuda()).sum().backward()
+    torch.optim.Adam(model.parameters()).step()
+thread = threading.Thread(target=dist.barrier)
+thread.start()
+thread.join()
+print(torch.cuda.device_count(), "simulated GPUs")
+"""
+
+
+def import_all():
+    root = Path(gt.__file__).parent
+    for path in root.rglob("*.py"):
+        parts = path.relative_to(root.parent).with_suffix("").parts
+        if {"emulated", "integrations", "fork_server", "__main__", "__init__"}.isdisjoint(parts):
+            importlib.import_module(".".join(parts))
+
+
+def compare(strategies="ddp", **options):
+    comparison = gt.compare(task="digits", strategies=strategies, workers=2, steps=2, **options)
+    assert all(run["error"] is None and run["efficiency"] for run in comparison.records()), comparison
+
+
+def simulate():
+    Path("train.py").write_text(SCRIPT)
+    gt.simulate("train.py", cluster="dgx-a100", workers=2)
+
+
+def attach():
+    ctx = gt.init()
+    model = torch.nn.Linear(2, 2)
+    with gt.attach(gt.Synchronous(), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
+        model(torch.ones(1, 2)).sum().backward()
+        optimizer.step()
+
+
+def use_host_gpu():
+    """Do what makes later forks fail on a host with a GPU."""
+    assert torch.cuda.is_available()
+    torch.ones(1, requires_grad=True).sum().backward()
+
+
+FEATURES = {
+    "import": import_all,
+    "host_gpu": use_host_gpu,
+    "predict": lambda: gt.predict(task="digits", strategies="ddp", workers=2, cluster="ethernet-1g"),
+    "plan": lambda: gt.plan(task="digits", workers=2, cluster="ethernet-1g"),
+    "simulate": simulate,
+    "compare": lambda: compare(cluster="ethernet-1g", jobs=1),
+    "parallel_compare": lambda: compare(cluster="ethernet-1g", jobs=2),
+    "real": lambda: compare("ddp,local_sgd,switchml", engine="real", out="runs"),
+    "emulate": lambda: compare(cluster="ethernet-1g", engine="emulated"),
+    "attach": attach,
+}
+outcomes = {}
+for feature in sys.argv[1:]:
+    try:
+        FEATURES[feature]()
+        outcomes[feature] = "ok"
+    except ConfigurationError as error:
+        outcomes[feature] = str(error)
+print(json.dumps(outcomes))
