@@ -7,7 +7,11 @@ blocks all network requests and every script except its own.
 from __future__ import annotations
 
 import hashlib
+import json
+import os
 import re
+import subprocess
+import sys
 from base64 import b64encode
 from functools import cache
 from importlib import resources
@@ -23,6 +27,7 @@ if TYPE_CHECKING:
     import jinja2
 
 _PACKAGE = "geartrain.analysis.report"
+_RENDER_STDIN = "import vl_convert; print(vl_convert.vegalite_to_svg(input(), allowed_base_urls=[]), end='')"
 _INVALID_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 
@@ -33,10 +38,21 @@ def render_template(name: str, /, **context: object) -> str:
 
 def render_svg(chart: alt.LayerChart | alt.VConcatChart) -> str:
     """Render a chart as a standalone SVG document."""
+    # Schema validation takes longer than rendering, so it is left to the tests.
+    spec = _sanitize(chart.to_dict(validate=False))
+    if _renderer_pid() != os.getpid():
+        # vl-convert's thread does not survive a fork, so rendering in this process would wait forever.
+        command = [sys.executable, "-P", "-X", "utf8", "-c", _RENDER_STDIN]
+        return subprocess.check_output(command, input=json.dumps(spec), encoding="utf-8")
     import vl_convert
 
-    # Schema validation takes longer than rendering, so it is left to the tests.
-    return vl_convert.vegalite_to_svg(_sanitize(chart.to_dict(validate=False)), allowed_base_urls=[])
+    return vl_convert.vegalite_to_svg(spec, allowed_base_urls=[])
+
+
+@cache
+def _renderer_pid() -> int:
+    """Return the ID of the process that rendered the first chart. Forked children inherit the cached value."""
+    return os.getpid()
 
 
 @cache

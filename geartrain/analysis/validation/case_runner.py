@@ -219,7 +219,7 @@ class CaseRunner:
             small = self._small_collective(case) if case.engine == "emulated" else None
         except RunError as error:
             return CaseOutcome(case=case, failed=f"small all-reduces failed: {error}")
-        engine = self._emulated if case.engine == "emulated" else RealEngine()
+        engine = self._emulated if case.engine == "emulated" else RealEngine("cpu")
         measured, record = self._run_on_engine(case, case.engine, engine)
         folders = {"simulated": simulated.out, "measured": measured.out}
         return CaseOutcome(

@@ -67,5 +67,5 @@ if __name__ == "__main__":
     dist.broadcast_object_list(port)
     other = dist.TCPStore("localhost", port[0], 2, False)
     found = listening(int(sys.argv[1]))
-    assert len(found) >= int(sys.argv[2]) and all(ipaddress.ip_address(one).is_loopback for one in found), found
+    assert bool(found) == (sys.argv[2] == "1") and all(ipaddress.ip_address(one).is_loopback for one in found), found
     dist.barrier()

@@ -6,8 +6,10 @@ import signal
 import time
 from pathlib import Path
 
+import altair as alt
 import pytest
 
+from geartrain.analysis.report.rendering import render_svg
 from geartrain.common.errors import RankFailed
 from geartrain.engines.launch import children
 from geartrain.engines.launch.attempts import exited_for_restart
@@ -107,3 +109,11 @@ def test_run_folder_is_private_and_removed():
 def test_exit_for_restart_at_step_zero_counts():
     assert exited_for_restart([None, {"left": 0}])
     assert not exited_for_restart([None, {"left": None}])
+
+
+@pytest.mark.extended
+def test_forked_child_renders_a_chart_after_its_parent_did(workdir):
+    chart = alt.layer(alt.Chart(alt.Data(values=[{}])).mark_point())
+    expected = render_svg(chart)
+    assert ChildProcess("fork", lambda: Path("chart.svg").write_text(render_svg(chart))).wait(60) == 0
+    assert Path("chart.svg").read_text() == expected

@@ -2,6 +2,7 @@
 
 import ipaddress
 import os
+import socket
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,10 +11,14 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import geartrain as gt
 from geartrain.engines.emulated.engine import EmulatedEngine
+from geartrain.engines.launch.children import ChildProcess
 from geartrain.engines.real.engine import RealEngine, launch_script
+from geartrain.engines.simulated.script.run import simulate_script
 from geartrain.perf.cluster.load import load_cluster
 from tests.engines.launch import listening
+from tests.engines.launch.launching import free_port
 
 pytestmark = [
     pytest.mark.multi,
@@ -65,3 +70,34 @@ def test_an_emulated_run_listens_inside_its_networks():
 
 def test_script_run_listens_only_on_loopback():
     launch_script(Path(listening.__file__), [str(os.getpid()), "1"], ranks=2)
+
+
+def test_simulated_script_opens_no_port():
+    def simulate():
+        simulate_script(listening.__file__, [str(os.getpid()), "0"], load_cluster("local"), 2, fake_cuda=False)
+
+    assert ChildProcess("fork", simulate).wait(60) == 0
+
+
+@pytest.mark.parametrize("address", [None, "localhost"])
+def test_init_on_one_host_listens_only_on_loopback(address):
+    def init():
+        if address:
+            os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR=address, MASTER_PORT=str(free_port()))
+        dist.all_gather_object = None  # `init` must not unpickle what peers send.
+        gt.init()
+        assert listening.listening(os.getpid()) == {"127.0.0.1"}
+
+    assert ChildProcess("fork", init).wait(60) == 0
+
+
+def test_predictions_and_simulations_create_no_network_socket():
+    def predict_and_compare():
+        families = []
+        sys.addaudithook(lambda event, args: families.append(args[1]) if event == "socket.__new__" else None)
+        options = {"task": "digits", "workers": 2, "cluster": "ethernet-1g", "strategies": "ddp"}
+        gt.predict(**options)
+        gt.compare(**options, steps=1, jobs=1)
+        assert {socket.AF_INET, socket.AF_INET6}.isdisjoint(families)
+
+    assert ChildProcess("fork", predict_and_compare).wait(60) == 0
