@@ -2,7 +2,7 @@
 
 PyTorch treats a rank's "cuda" tensors as tensors of an accelerator that runs CPU kernels (see `kernels`). `torch.cuda`
 reports devices, streams and memory based on the cluster file and the rank's virtual time (see `driver`). Call `install`
-once per process, before the script runs. It cannot be undone.
+once per process, before the script runs. It cannot be undone. `inventory` lists every patch.
 """
 
 from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec as FakeGpuSpec
