@@ -266,7 +266,7 @@ def _run_trainer(folder: Path, trainer: Trainer, run: RunConfig, options: _Train
 def _open_engine(run: RunConfig, options: _TrainOptions) -> Iterator[Engine]:
     timeout = options.timeout or DEFAULT_TRAIN_TIMEOUT
     if run.engine == "real":
-        yield RealEngineFactory(timeout, options.max_restarts)(run.cluster)
+        yield RealEngineFactory(timeout, options.max_restarts, run.workers)(run.cluster)
     elif run.engine == "simulated":
         yield SimulatedEngineFactory([run], None, resume=False)(run.cluster)
     else:
