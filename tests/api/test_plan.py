@@ -17,7 +17,7 @@ def found():
 def test_plan_converts_to_run(found):
     best = found.plan.best
     assert (found.run.workers, found.run.batch, found.run.strategy) == (best.ranks, 128, best.strategy)
-    assert found.run.predict().step_time == best.closed.step_time
+    assert found.run.predict().step_time == best.analytical.step_time
 
 
 def test_plan_report_explains_choice(found, tmp_path):

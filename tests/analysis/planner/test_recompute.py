@@ -97,6 +97,6 @@ def test_blocks_can_be_checkpointed_by_index():
 
 
 def test_block_ranges_parse_as_workload_option():
-    assert parse_workload_name("gpt2:activation_checkpoint=0-3+7,seq_len=512")[1].checkpointing == "0-3+7"
+    assert parse_workload_name("gpt2:activation_checkpoint=0-3+7,seq_len=512")[1].activation_checkpoint == "0-3+7"
     with pytest.raises(UnknownNameError):
         parse_workload_name("gpt2:activation_checkpoint=some")

@@ -99,7 +99,12 @@ def test_fastest_strategy_wins_if_none_fits():
     [
         ("links.bandwidth=1Gbit/s,2Gbit/s", ("single",), {"ranks": 1}, "all ranks are on one node"),
         ("links.bandwidth=1Tbit/s,2Tbit/s", ("pipe_sgd",), {}, "all communication is hidden behind compute"),
-        ("device.memory_bandwidth=1TB/s,2TB/s", (PLAIN,), {"model": ConstantCompute(1e-3)}, "not from the device"),
+        (
+            "device.memory_bandwidth=1TB/s,2TB/s",
+            (PLAIN,),
+            {"compute_model": ConstantCompute(1e-3)},
+            "not from the device",
+        ),
         ("strategy.period=2,4", ("local_sgd", PLAIN), {}, "it has no such option"),
         ("device.memory=1GiB,2GiB", (PLAIN,), {}, "it only decides whether a run fits"),
     ],

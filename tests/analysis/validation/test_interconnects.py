@@ -34,7 +34,7 @@ def made(monkeypatch):
     ],
 )
 def test_bus_bandwidth_follows_disjoint_ring_count(made, devices, links, rings):
-    made(devices=devices, links=links, host=1e9)
+    made(devices=devices, links=links, host_bandwidth=1e9)
     expected = 2 * rings * 25e9 if rings else 1e9
     assert bus_bandwidth(machine_name="made", ranks=devices) == expected
 

@@ -90,7 +90,7 @@ def own_wrapper_around(model):
         (sharded, "fully_shard around the model"),
         (sharded_inside, "fully_shard in the model's part '0'"),
         (sharded_with_its_parent, "FSDP around the model"),
-        (own_wrapper_around, "OwnWrapper around the model"),
+        (own_wrapper_around, "CustomWrapper around the model"),
     ],
 )
 def test_already_wrapped_model_raises(wrap, named):
