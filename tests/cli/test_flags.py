@@ -146,7 +146,8 @@ def flags(command):
 
 def test_commands_and_flags():
     group = typer.main.get_command(app)
-    assert {"": flags(group), **{name: flags(command) for name, command in group.commands.items()}} == FLAGS
+    actual = {"": flags(group), **{name: flags(command) for name, command in group.commands.items()}}
+    assert actual == {name: sorted(expected) for name, expected in FLAGS.items()}
 
 
 def test_every_flag_and_command_has_help():
