@@ -57,6 +57,7 @@ nav:
   - Calibrate a cluster: calibrate.md
   - Read a report: report.md
   - Strategies: strategies.md
+  - Tensor, context and expert parallelism: splitting.md
   - Compression: compression.md
   - Choose a strategy: choose-a-strategy.md
   - Write a strategy: write-a-strategy.md

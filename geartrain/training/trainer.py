@@ -58,6 +58,7 @@ class Trainer:
         final_loss: The last of these losses.
         samples: Number of samples processed.
         metric: The task's metrics. Empty except on the lowest live rank.
+        notes: See `Worker.notes`.
         stopped: The step in which another worker's loss was non-finite, or None.
         resumed: Steps completed before resuming, or None.
         left: Steps completed when all workers saved and exited to resize, or None if the run finished.
@@ -252,6 +253,7 @@ class _WorkerLoop:
             "final_loss": self._losses[-1] if self._losses else None,
             "losses": self._losses,
             "metric": metric,
+            "notes": list(self._worker.notes),
             "samples": self._samples,
             "stopped": nonfinite_step,
             "resumed": first_step or None,

@@ -385,7 +385,7 @@ def _build_result(
         max_bytes_sent=busiest_rank_bytes(record, breakdown, warm_up, cell.strategy.cycle_steps) if record else 0.0,
         error=attempt.error,
         interrupted=attempt.interrupted,
-        notes=attempt.notes,
+        notes=(*attempt.notes, *(_worker_result(record, "notes") or ())),
     )
 
 

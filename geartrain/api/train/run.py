@@ -205,7 +205,7 @@ def _train_in(
         evaluations={step + 1: metrics for step, metrics in outcome["evaluations"]},
         step_time=mean.step_time if mean else None,
         resumed_from=start.step if start else None,
-        notes=notes,
+        notes=(*notes, *outcome["notes"]),
         _weights=FinalWeights(folder / WEIGHTS_DIR, in_memory=options.out is None),
     )
     if options.out is not None:

@@ -49,9 +49,11 @@ class Worker(ABC):
 
     Attributes:
         model: The model being trained.
+        notes: Remarks for the user on how the strategy was applied to this model, such as layers left unsplit.
     """
 
     model: nn.Module
+    notes: tuple[str, ...] = ()
 
     @property
     def nonfinite_flag(self) -> Tensor:

@@ -59,7 +59,6 @@ def preflight(task: Task, layout: ParallelLayout, num_chunks: int) -> None:
         check_optimizer(task.build_optimizer(deferred.model), layout)
     analysis = ModelAnalysis(task, deferred, layout, num_chunks, device)
     analysis.verify_stages()
-    plan_splits(task, analysis.model, analysis.layout, device)
 
 
 class ModelAnalysis:
@@ -71,6 +70,7 @@ class ModelAnalysis:
     Attributes:
         layout: The layout, with split points.
         partition: None without pipeline parallelism.
+        split_plan: The verified tensor, context and expert splits.
 
     Raises:
         StrategyError: If the layout does not fit the model.
@@ -86,8 +86,9 @@ class ModelAnalysis:
         self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
         self._check_overrides(layout)
         self._dtypes, self._batch = compute_dtypes(model, layout), task.example_batch(_PROBE_SAMPLES).to(device)
+        cast_inputs = _CastInputs(self._param_dtype)
         if self._param_dtype:
-            model.register_forward_pre_hook(_CastInputs(self._param_dtype), with_kwargs=True)
+            model.register_forward_pre_hook(cast_inputs, with_kwargs=True)
         drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward)
         with paged_parameters(model, deferred.loaders, device, self._dtypes), fork_rng(0), drop_activations:
             self.trace = trace_forward(model, self.blocks, self._probe_loss)
@@ -95,6 +96,9 @@ class ModelAnalysis:
             layout = replace(layout, split_points=self._split_by_size(num_chunks))
         self.layout = layout
         self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points) if layout.pp > 1 else None
+        cast_inputs.dtype = None  # Splits are verified in full precision.
+        self.split_plan = plan_splits(task, model, layout, device)
+        cast_inputs.dtype = self._param_dtype
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
         """Return the task's loss in the layout's precision."""
@@ -135,11 +139,11 @@ class ModelAnalysis:
 
 
 class _CastInputs:
-    def __init__(self, dtype: torch.dtype) -> None:
-        self._dtype = dtype
+    def __init__(self, dtype: torch.dtype | None) -> None:
+        self.dtype = dtype
 
     def __call__(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
-        return map_tensors((args, kwargs), lambda t: t.to(self._dtype) if t.is_floating_point() else t)
+        return map_tensors((args, kwargs), lambda t: t.to(dtype=self.dtype) if t.is_floating_point() else t)
 
 
 def _reject_backward(_: None) -> NoReturn:

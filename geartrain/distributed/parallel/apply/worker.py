@@ -30,7 +30,6 @@ from geartrain.distributed.parallel.apply.unit_comm import start_all_reduce
 from geartrain.distributed.parallel.apply.units import LossModule, ShardedModel, assign_units
 from geartrain.distributed.parallel.split.base import apply_splits
 from geartrain.distributed.parallel.split.groups import MeshSplitGroup
-from geartrain.distributed.parallel.split.planner import plan_splits
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.layout import Axes, ParallelLayout, without
 from geartrain.training.core.backward import weighted_backward
@@ -105,7 +104,8 @@ class ParallelWorker(Worker):
     def _parallelize(self, unsynced: Axes) -> None:
         analysis, model, layout, mesh, device = self._analysis, self.model, self._layout, self._mesh, self._ctx.device
         slots, root = ParameterSlots(model), LossModule(model)
-        plan = plan_splits(self._task, model, layout, device)
+        plan = analysis.split_plan
+        self.notes = plan.notes
         self._units = assign_units(model, analysis.trace, layout, plan.expert_params, unsynced)
         self._pipeline = None
         if partition := analysis.partition:

@@ -43,7 +43,7 @@ def search_pairs(
                 continue
             if form.gathered:
                 reason = "the code after it needs all features, as after a fused projection"
-                remarks.append((pair, f"split with an all-gather that predictions omit, because {reason}"))
+                remarks.append((pair, f"split with an all-gather, because {reason}"))
             break
     return split, remarks
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import math
 import weakref
 from collections import Counter
@@ -76,6 +77,7 @@ def _structure(module: nn.Module) -> str:
     for child in module.modules():
         scalars = {name: value for name, value in vars(child).items() if isinstance(value, int | float | str)}
         parts += [type(child), {name: value for name, value in scalars.items() if not name.endswith(("_idx", "_id"))}]
+        parts += [getattr(value, "__code__", value) for value in vars(child).values() if inspect.isroutine(value)]
     return repr(parts)
 
 
