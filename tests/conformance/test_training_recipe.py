@@ -180,6 +180,15 @@ def test_strategy_learns_and_resumes_exactly(strategy, tmp_path):
     assert recipe["loss"](model, data)[0] < initial_loss
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("strategy", [name for name in ALL if name not in EXACT])
+def test_strategy_ignores_neither_clipping_nor_the_schedule(strategy):
+    weights = train(strategy, MLP, workers=2)
+    frozen_schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: 0.5)  # the first step's rate
+    for change in ({"max_grad_norm": None}, {"lr_scheduler": frozen_schedule}):
+        assert not torch.allclose(train(strategy, MLP | change, workers=2), weights)
+
+
 def test_peer_to_peer_resumes_with_more_workers(tmp_path):
     torch.testing.assert_close(train_and_resume("peer_to_peer", MLP, tmp_path, 3)[1], plain(MLP))
 
@@ -294,7 +303,7 @@ def test_float16_equals_grad_scaler(strategy):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
-    "strategy", [name for name in ALL if name not in (*EXACT, *SEQUENTIAL, "abs_sgd", "kaldi_ng_sgd")]
+    "strategy", [name for name in ALL if name not in (*EXACT, *SEQUENTIAL, "abs_sgd", "pipe_sgd", "kaldi_ng_sgd")]
 )
 def test_float16_overflow_leaves_weights_finite(strategy):
     assert train(strategy, FLOAT16, workers=2).isfinite().all()

@@ -233,16 +233,16 @@ def collect_notes(comparison: GridResults) -> list[str]:
 def _strategy_notes(comparison: GridResults) -> Iterator[str]:
     """Yield the caveats that a reader needs to compare the strategies fairly."""
     grid, scales = comparison.grid, comparison.grid.lr_scales
-    for trial in comparison.trials:
+    for trial in (trial for trial in comparison.trials if trial.succeeded):
         strategy, scale = trial.cell.strategy, trial.cell.lr_scale
         yield from (f"{strategy}: {note}" for note in strategy.task_notes(grid.task))
-        if trial.succeeded and not all(run.covers_period for run in trial.runs):
+        if not all(run.covers_period for run in trial.runs):
             yield (
                 f"{strategy}: the timed steps do not cover its period of {strategy.cycle_steps} steps, so its step "
                 f"time and traffic are not representative; train for "
                 f"{grid.warmup_steps(strategy) + strategy.cycle_steps} steps or more"
             )
-        if trial.succeeded and len(scales) > 1 and scale in (min(scales), max(scales)):
+        if len(scales) > 1 and scale in (min(scales), max(scales)):
             yield f"{strategy}: the best learning-rate scale, {scale:g}, is the lowest or highest; widen --lr-scales"
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.training.authoring import Context, Requirements, StepHooks, Strategy, StrategyError, TrainingLoop
+from geartrain.training.authoring import Context, Requirements, StepHooks, Strategy, StrategyError, Task, TrainingLoop
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.strategy import Paper
 
@@ -59,6 +60,10 @@ class PipeSGD(Strategy):
     matches_single_process = False
     requirements = Requirements(attachable=True)
     on_resize = "equal"
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if task.autocast == torch.float16:
+            raise StrategyError("pipe_sgd cannot skip a delayed float16 overflow; use autocast=torch.bfloat16")
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         return _PipeSGDHooks(ctx, loop)

@@ -15,7 +15,6 @@ from geartrain.perf.compute.offload import host_update_cost
 from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 
 
 def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "") -> AbstractContextManager[None]:
@@ -61,16 +60,6 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
 def weighted_backward(loss: Tensor, weight: float) -> None:
     """Accumulate the gradient of `weight * loss` into the parameters."""
     run_backward(loss, torch.full_like(loss, weight))
-
-
-def accumulate_gradients(task: Task, model: nn.Module, batch: Batch, num_microbatches: int = 1) -> BatchLoss:
-    """Accumulate the weighted gradients of `batch` over micro-batches and return the detached mean loss."""
-    losses = []
-    for microbatch in batch.split(num_microbatches):
-        loss = task.compute_loss(model, microbatch)
-        weighted_backward(loss.mean, loss.weight)
-        losses.append(loss.detach())
-    return BatchLoss.combine(losses)
 
 
 def is_nonfinite(nonfinite_flag: Tensor) -> bool:

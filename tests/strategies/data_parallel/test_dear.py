@@ -475,7 +475,7 @@ def test_lbfgs_raises():
         def build_optimizer(self, model):
             return torch.optim.LBFGS(model.parameters())
 
-    with pytest.raises(StrategyError, match="LBFGS looks at all gradients at once"):
+    with pytest.raises(StrategyError, match="LBFGS"):
         train(SIMULATED, parse("dear"), Whole(), 2, steps=1)
 
 

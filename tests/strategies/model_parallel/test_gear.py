@@ -166,8 +166,8 @@ class FrozenTopTask(MLPTask):
     """The last part, which has a tensor more than the others, has a rate of zero."""
 
     def build_optimizer(self, model):
-        params = list(model.parameters())
-        return torch.optim.SGD(params, lr=self.rate if len(params) == 2 else 0.0)
+        groups = [{"params": model.part0.parameters()}, {"params": model.part1.parameters(), "lr": 0.0}]
+        return torch.optim.SGD(groups, lr=self.rate)
 
 
 def test_frozen_bottom_trains_head_on_fixed_features():

@@ -122,10 +122,10 @@ def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
         if not masters:
             masters.append((server, server._flat.double()))
         log.append(server._pushed[group[0]].clone())
-        before = server._optimizer.vhat.clone()
+        before = server._optimizer._rule.vhat.clone()
         update_with(server, group)
-        assert (server._optimizer.vhat >= before).all()
-        assert parse(text).rule != "amsgrad" or (server._optimizer.vhat >= server._optimizer.v).all()
+        assert (server._optimizer._rule.vhat >= before).all()
+        assert parse(text).rule != "amsgrad" or (server._optimizer._rule.vhat >= server._optimizer._rule.v).all()
 
     monkeypatch.setattr(async_server.AsyncServerService, "_update_with", logged)
     run(text, CurveFitTask(), 5, 6, batch=17)
@@ -138,7 +138,7 @@ def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
         parse(text).rule, {"m": m, "v": v, "vhat": vhat}
     )
     for name, expected in kept.items():
-        torch.testing.assert_close(getattr(server._optimizer, name).double(), expected, rtol=1e-5, atol=1e-8)
+        torch.testing.assert_close(getattr(server._optimizer._rule, name).double(), expected, rtol=1e-5, atol=1e-8)
 
 
 def test_server_state_resumes_exactly():
@@ -157,8 +157,8 @@ def test_server_state_resumes_exactly():
 
 def test_workers_hold_no_moments():
     results = harness.train(SimulatedEngine(), parse("apam"), CurveFitTask(), 2)
-    assert set(results[0]["state"][0]) == {"model", "past"}
-    assert set(results[2]["state"]["update"]) == {"k", "m", "v", "vhat"}
+    assert set(results[0]["state"][0]) == {"model", "backward", "past"}
+    assert set(results[2]["state"]["update"]["rule"]) == {"k", "m", "v", "vhat"}
 
 
 # 4. Updates and delays
