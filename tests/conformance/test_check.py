@@ -65,6 +65,11 @@ def test_dropout_random_data_autocast_and_amplified_rounding_are_not_differences
     assert "dropout off" in report.notes[0]
 
 
+def test_asynchronous_gear_keeps_its_equivalence_with_a_schedule():
+    task = make_task(lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5))
+    assert gt.check(task, strategies="gear", steps=2)
+
+
 def test_comparison_without_updates_is_skipped():
     task = make_task(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.0))
     assert gt.check(task, steps=2).outcomes[0].status == "skipped"

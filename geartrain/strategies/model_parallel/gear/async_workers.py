@@ -150,6 +150,7 @@ class AsyncBottomWorker(Worker):
         self._channel: _GearChannel | None = None
         self._in_flight: dict[int, tuple[ForwardRecord, int, int]] = {}
         self._number, self._saw_nonfinite, self._ages, self._lost = 0, False, list[int](), 0
+        self._microbatches_per_step = 1
 
     def step(self, batches: Batches) -> StepResult:
         stage = self._stage
@@ -157,7 +158,7 @@ class AsyncBottomWorker(Worker):
         microbatches, before = make_microbatches(batch.num_samples, stage), self._trainer.version
         self._counter.set_microbatches(microbatches)
         channel = self._channel = self._channel or _GearChannel(stage, *self._groups, microbatches[0].count)
-        self._ages, self._lost = [], 0
+        self._ages, self._lost, self._microbatches_per_step = [], 0, len(microbatches)
         for microbatch in microbatches:
             while not self._saw_nonfinite and (len(self._in_flight) >= self._limits.max_in_flight or channel.ready()):
                 self._process_reply(channel)
@@ -166,7 +167,6 @@ class AsyncBottomWorker(Worker):
             self._send(channel, microbatch.local_rows(batch.inputs))
         stage.propagate_nonfinite()
         staleness = sum(self._ages) / len(self._ages) if self._ages else None
-        self._trainer.advance_schedule()
         return StepResult(None, 0, self._trainer.version - before, staleness, {"lost": float(self._lost)})
 
     def _send(self, channel: _GearChannel, inputs: Tensor) -> None:
@@ -181,6 +181,11 @@ class AsyncBottomWorker(Worker):
 
     def _process_reply(self, channel: _GearChannel) -> None:
         number, _, status, gradient = channel.get()
+        self._apply_reply(number, status, gradient)
+        if (number + 1) % self._microbatches_per_step == 0:  # a step's last reply may arrive after the step has ended
+            self._trainer.advance_schedule()
+
+    def _apply_reply(self, number: int, status: int, gradient: Tensor) -> None:
         record, version, count = self._in_flight.pop(number)
         first_element = gradient.view(-1)[0]
         self._trainer.flag_nonfinite(first_element - first_element)
