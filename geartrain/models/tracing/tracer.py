@@ -469,24 +469,6 @@ def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> T
         return analyze_tensor_parallelism(meta_module, lambda: meta_module(*inputs))
 
 
-def task_tp_analysis(task: Task, model: nn.Module) -> TPAnalysis:
-    """Return the TP pairs and sequence-parallel blocks of a task's model."""
-    meta_module, example = (
-        copy_to_meta(model),
-        task.example_batch(_TRACE_BATCH_SIZES[0]),
-    )
-    inputs, targets = (_meta_batch(tensor, _TRACE_BATCH_SIZES[0]) for tensor in (example.inputs, example.targets))
-    with MetaShapeCache():
-        return analyze_tensor_parallelism(
-            meta_module, lambda: task.compute_loss(meta_module, Batch.pair(inputs, targets, 1.0)).mean
-        )
-
-
-def task_tp_pairs(task: Task, model: nn.Module) -> tuple[TPPair, ...]:
-    """Return the linear layers of a task's model that tensor parallelism can shard."""
-    return task_tp_analysis(task, model)[0]
-
-
 def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
     """Return the blocks of a task's model if they form a chain, and () otherwise.
 
@@ -504,14 +486,6 @@ def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
         raise
     except Exception:  # the model needs other arguments, or real tensors
         return ()
-
-
-def pipeline_blocks(task: Task, model: nn.Module) -> tuple[tuple[Block, ...], bool]:
-    """Return the blocks of a task's model, and whether the model merely calls them in sequence."""
-    if blocks := task_blocks(task, model):
-        return blocks, True
-    example = task.example_batch(_TRACE_BATCH_SIZES[0])
-    return module_blocks(model, [example.inputs]), False
 
 
 def _meta_batch(example: Tensor, samples: int) -> Tensor:

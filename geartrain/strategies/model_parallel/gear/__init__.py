@@ -151,6 +151,9 @@ class Gear(Strategy):
             )
         return Roles()
 
+    def rng_stream(self, rank: int, num_workers: int) -> int:
+        return rank  # all ranks load the same batch, but none repeats the computation of another
+
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         return 0, 1
 

@@ -168,6 +168,9 @@ class SPP(Strategy):
             raise StrategyError("an interleaved pipeline needs 2 workers or more; with one use another schedule")
         return Roles()
 
+    def rng_stream(self, rank: int, num_workers: int) -> int:
+        return rank  # all ranks load the same batch, but none repeats the computation of another
+
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         return 0, 1  # all ranks load the full batch: the first stage uses the inputs, the last the targets
 
