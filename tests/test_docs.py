@@ -2,7 +2,7 @@
 
 A block that begins with `$ geartrain` and shows lines below it is run; its lines must come in that order, where `...`
 stands for lines left out. A Python block with a title is a file of that name. Blocks that take long are run by
-`make slow`. With GEARTRAIN_REWRITE_DOCS=1 the lines are replaced by those that the command prints now.
+`make soak`. With GEARTRAIN_REWRITE_DOCS=1 the lines are replaced by those that the command prints now.
 """
 
 import ast

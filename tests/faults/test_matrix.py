@@ -1,6 +1,6 @@
 """Checks that each fault, engine and strategy recovers or reports the root cause within seconds.
 
-`make slow` runs the full matrix and writes build/faults.md, and with GEARTRAIN_REWRITE_DOCS=1 also the docs. Select
+`make soak` runs the full matrix and writes build/faults.md, and with GEARTRAIN_REWRITE_DOCS=1 also the docs. Select
 cells with -k, as in `pytest -m slow tests/faults -k "stopped and real"`. Results accumulate in build/faults.json.
 Delete it to start over.
 """
