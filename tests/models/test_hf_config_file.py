@@ -7,6 +7,7 @@ import pytest
 
 from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.models.hf import hf_workload
+from geartrain.models.tasks.causal_lm import CausalLM
 from tests.fuzzing.commands import QWEN2
 
 transformers = pytest.importorskip("transformers")
@@ -48,6 +49,13 @@ def load(tmp_path, monkeypatch):
 def test_references_to_code_and_other_models_are_rejected(load, config, message):
     with pytest.raises(TaskError, match=message):
         load(config)
+
+
+@pytest.mark.parametrize("change", [{"attn_implementation": "a/b"}, {"quantization_config": {"quant_method": "mxfp4"}}])
+def test_fine_tuning_rejects_references_to_kernels(load, tmp_path, change):
+    (tmp_path / "config.json").write_text(json.dumps({**QWEN2, **change}))
+    with pytest.raises(TaskError, match=r"attn_implementation: expected|is quantized"):
+        CausalLM(model=str(tmp_path), text=__file__)
 
 
 def test_known_model_uses_only_the_code_of_transformers(load):

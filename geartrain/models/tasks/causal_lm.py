@@ -18,6 +18,7 @@ from torch.utils.data import TensorDataset
 from geartrain.common.errors import TaskError
 from geartrain.common.read import read_text, record_input_file
 from geartrain.common.resource_limits import check_int_range
+from geartrain.models.hf_config_file import load_transformers_config
 from geartrain.training.task.definition import Task
 
 _MAX_TEXT_BYTES = 2**30
@@ -90,16 +91,33 @@ class CausalLM(Task):
         for library in ("transformers", "peft") if self.lora_rank else ("transformers",):
             if importlib.util.find_spec(library) is None:
                 raise TaskError(f"causal-lm needs {library}: pip install 'geartrain[transformers]'")
-        limit = getattr(self._from_pretrained("AutoConfig"), "max_position_embeddings", None)
+        limit = getattr(self._load_config(), "max_position_embeddings", None)
         if limit and 0 < limit < self.seq_len:
             raise TaskError(f"causal-lm: seq_len={self.seq_len} is too long for {self.model}; give at most {limit}")
+
+    def _load_config(self) -> Any:
+        from transformers.utils import cached_file
+
+        with self._explain_load_errors():
+            path = cached_file(self.model, "config.json") or Path(self.model, "config.json")
+        config = load_transformers_config(Path(path))
+        if getattr(config, "quantization_config", None):  # it would import a library, or download kernels
+            raise TaskError(f"causal-lm trains float32 weights, but {self.model} is quantized; give the original model")
+        config.name_or_path = self.model
+        return config
 
     def _from_pretrained(self, auto_class: str, **options: Any) -> Any:
         import transformers
 
+        config, loader = self._load_config(), getattr(transformers, auto_class)
+        with self._explain_load_errors():
+            return loader.from_pretrained(self.model, config=config, trust_remote_code=False, **options)
+
+    @contextmanager
+    def _explain_load_errors(self) -> Iterator[None]:
         try:
             with _no_progress_bars():
-                return getattr(transformers, auto_class).from_pretrained(self.model, trust_remote_code=False, **options)
+                yield
         except (OSError, ValueError) as error:
             raise TaskError(
                 f"causal-lm cannot load model={self.model}: {str(error).partition(chr(10))[0]}\n"
@@ -134,7 +152,7 @@ class CausalLM(Task):
 
         model: nn.Module
         if torch.get_default_device().type == "meta":  # only the structure is needed, and from_pretrained rejects it
-            config = self._from_pretrained("AutoConfig")
+            config = self._load_config()
             model = AutoModelForCausalLM.from_config(config, dtype=torch.float32, trust_remote_code=False)
         else:
             model = self._from_pretrained("AutoModelForCausalLM", dtype=torch.float32)
