@@ -178,6 +178,6 @@ run = gt.Run(
 )
 
 if __name__ == "__main__":
-    # A workload has shapes and no numbers, so nothing is trained: this is what a step takes by closed form.
+    # A workload has no weights or data, so this predicts the step time instead of training.
     print(run.predict())
 """

@@ -205,7 +205,11 @@ def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
         kind = _KIND_BY_THREAD.get(thread) or ("in_flight" if thread.startswith("communication") else "")
         name = str(event.get("name", ""))
         kind = kind or (
-            "background" if thread.startswith("lane ") else "step" if _STEP_NAME.fullmatch(name) else "span"
+            "background"
+            if thread.startswith(("background task ", "faults"))
+            else "step"
+            if _STEP_NAME.fullmatch(name)
+            else "span"
         )
         if kind == "background":
             name = f"{thread}: {name}"

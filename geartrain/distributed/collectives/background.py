@@ -22,10 +22,10 @@ class BackgroundCollectives:
         name: Name of the background task.
 
     Example:
-        lane = CollectiveLane(ctx, group, ring_all_reduce)
-        lane.start(flat)
+        collective = BackgroundCollectives(ctx, group, ring_all_reduce)
+        collective.start(flat)
         ...  # compute
-        lane.wait()
+        collective.wait()
     """
 
     def __init__(self, ctx: Context, group: dist.ProcessGroup, function: Collective, name: str = "collectives") -> None:

@@ -134,7 +134,7 @@ class LaunchOutcome:
 
 
 def _raise_failure(failure: RankFailure, rank: int, step: int | None, where: str, during: str) -> None:
-    task = f", lane {failure.task_name!r}," if failure.task_name else ""
+    task = f", background task {failure.task_name!r}," if failure.task_name else ""
     trace = "".join(f"  {line}\n" for line in failure.trace.splitlines()).rstrip()
     if failure.error is not None:
         error: BaseException = pickle.loads(failure.error)

@@ -117,7 +117,7 @@ class RealBackgroundTask(BackgroundTask):
     def join(self) -> None:
         self._ctx.recorder.wait_for_device()
         with self._ctx.changed:
-            self._ctx.wait_until(self.ready, None, f"lane {self.name}")
+            self._ctx.wait_until(self.ready, None, f"background task {self.name}")
 
     def ready(self) -> bool:
         return self._ended

@@ -94,11 +94,11 @@ class SimulatedBackgroundTask(BackgroundTask):
         self._thread = start(notifier.notify)
 
     def join(self) -> None:
-        self._notifier.fabric.wait(self._thread.ended, None, f"lane {self.name}")
+        self._notifier.fabric.wait(self._thread.ended, None, f"background task {self.name}")
 
     def ready(self) -> bool:
         scheduler = self._notifier.scheduler
         scheduler.sync()
         if not self._thread.ended.done:
-            scheduler.count_failed_poll(f"polling for the end of lane {self.name}")
+            scheduler.count_failed_poll(f"polling for the end of background task {self.name}")
         return self._thread.ended.done

@@ -144,7 +144,7 @@ class FailureExplainer:
             verb = "" if not text.startswith("in ") else f"{_pluralize(ranks, 'waits', 'wait')} "
             if text == "has ended":
                 text = _pluralize(ranks, "has ended", "have ended")
-            lines.append(f"  {format_ranks(ranks)}{f' lane {name}' if name else ''}  {verb}{text}")
+            lines.append(f"  {format_ranks(ranks)}{f' background task {name}' if name else ''}  {verb}{text}")
         if len(grouped) > limit:
             lines.append(f"  ... and {len(grouped) - limit} more places")
         return "\n".join(lines)
@@ -226,7 +226,7 @@ class FailureExplainer:
     # --- a rank raised ----------------------------------------------------------------------------------------------
 
     def _format_exception(self, error: BaseException, thread: SimThread) -> str:
-        task_label = f", lane {thread.name}," if thread.name else ""
+        task_label = f", background task {thread.name}," if thread.name else ""
         raised = error if isinstance(error, RankProcessError) else RankProcessError.from_exception(error)
         return f"rank {thread.rank}{task_label} raised {raised}\n{_format_stack(raised.stack, 3)}"
 

@@ -7,8 +7,9 @@ Each rank is a process with these threads:
     wait            main-thread stalls for another rank, a queue or a sleep
     exposed         main-thread stalls while data was in flight
     communication   each transfer from `ready` to `done`; overlapping transfers get separate rows
-    lane NAME       stalls and spans of a background task
-    lane events     faults injected into the rank's node or link
+    background task NAME
+                    stalls and spans of that task
+    faults          faults injected into the rank's node or link
 
 Times are in microseconds, rounded to three decimals. The output is deterministic.
 """
@@ -41,7 +42,7 @@ def chrome_trace(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
         faults: list[_Slice] = []
         for incident in record.incidents:
             if log.rank in incident.ranks:
-                faults.append((incident.begin, incident.end, "lane events", incident.what, {}))
+                faults.append((incident.begin, incident.end, "faults", incident.what, {}))
         events.extend(_rank_events(log, rank, window, faults))
     metadata = {"engine": record.engine, "virtual": record.virtual, "begin": window[0], "end": window[1]}
     return {"displayTimeUnit": "ms", "otherData": metadata, "traceEvents": events}
@@ -77,11 +78,11 @@ def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) 
 def _rank_events(
     log: RankLog, rank: RankBreakdown, window: Interval, faults: Sequence[_Slice]
 ) -> Iterator[ChromeEvent]:
-    lanes = sorted({b.lane for b in log.blocked} | {span.lane for span in log.spans} - {""})
+    task_names = sorted({b.lane for b in log.blocked} | {span.lane for span in log.spans} - {""})
     rows = _pack_rows(_transfers(log, rank, window))
     names = ["steps", "compute", "wait", "exposed communication"]
     names += ["communication" if row == 0 else f"communication {row + 1}" for row in range(len(rows))]
-    names += [f"lane {lane}" for lane in lanes if lane] + (["lane events"] if faults else [])
+    names += [f"background task {name}" for name in task_names if name] + (["faults"] if faults else [])
     tids = {name: tid for tid, name in enumerate(names)}
     yield _metadata_event(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
     yield _metadata_event(rank.rank, "process_sort_index", {"sort_index": rank.rank})
@@ -122,10 +123,16 @@ def _background_slices(log: RankLog) -> Iterator[_Slice]:
     for blocked in log.blocked:
         if blocked.lane:
             what = blocked.reason if blocked.key is None else kinds.get(blocked.key, blocked.reason)
-            yield blocked.begin, blocked.end, f"lane {blocked.lane}", f"stands in {what or 'something else'}", {}
+            yield (
+                blocked.begin,
+                blocked.end,
+                f"background task {blocked.lane}",
+                f"waits in {what or 'something else'}",
+                {},
+            )
     for span in log.spans:
         if span.lane:
-            yield span.begin, span.end, f"lane {span.lane}", span.name, {}
+            yield span.begin, span.end, f"background task {span.lane}", span.name, {}
 
 
 def _stall_label(what: str, peer: int | None, kind: str) -> str:

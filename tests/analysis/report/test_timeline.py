@@ -35,7 +35,7 @@ def test_tooltips_have_operation_names_and_sizes():
 
 def test_background_tasks_are_hidden_for_many_ranks():
     few, many = make_timeline(make_record(3, background=True)), make_timeline(make_record(20, background=True))
-    assert "lane averaging: mix <b>models</b>" in {item.tooltip for item in few.rows[0].background}
+    assert "background task averaging: mix <b>models</b>" in {item.tooltip for item in few.rows[0].background}
     assert not any(row.background for row in many.rows)
     assert many.description == "steps 1 to 3 on all 20 ranks, without background tasks"
 

@@ -188,8 +188,8 @@ def test_deadlock_report_names_background_tasks():
     with pytest.raises(DeadlockError) as caught:
         simulated(main)
     message = str(caught.value)
-    assert "the end of lane 'collector'" in message
-    assert "lane collector" in message and "test_context.py" in message
+    assert "the end of background task 'collector'" in message
+    assert "background task collector" in message and "test_context.py" in message
 
 
 def test_meta_tensors_take_same_time_as_real_tensors():
@@ -342,7 +342,7 @@ def test_exited_worker_is_blamed_when_server_task_waits_for_it():
 
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it") as caught:
         simulated(main, services=[ServicePlacement("server")])
-    assert "rank 2 lane serve  waits in recv from rank 1" in str(caught.value)
+    assert "rank 2 background task serve  waits in recv from rank 1" in str(caught.value)
     assert caught.value.rank == 1
 
 

@@ -49,7 +49,7 @@ def test_stall_without_operation_is_unattributed_wait():
 def background_ring_run():
     """Return a run that blocks at 4 s on a task that sends at 1-3 s and, after waiting, from 6 s."""
     ops = [op(("g", 0), 1.0, 3.0, lane="ring"), op(("g", 1), 3.0, 8.0, lane="ring")]
-    mine = rank(0, ops=ops, blocked=[BlockedInterval(4.0, 9.0, None, "", "lane ring")])
+    mine = rank(0, ops=ops, blocked=[BlockedInterval(4.0, 9.0, None, "", "background task ring")])
     return record(mine, rank(1, ops=[op(("g", 0), 1.0, 3.0), op(("g", 1), 6.0, 8.0)]))
 
 
@@ -58,7 +58,7 @@ def test_wait_for_background_task_is_attributed_to_its_operations():
     assert [(s.kind, s.begin, s.end, s.reason, s.peer) for s in one.stalls] == [
         ("wait", 4.0, 6.0, "all_reduce", 1),
         ("communication", 6.0, 8.0, "all_reduce", 1),
-        ("wait", 8.0, 9.0, "lane ring", None),
+        ("wait", 8.0, 9.0, "background task ring", None),
     ]
     assert time_components(one.total) == (5.0, 3.0, 2.0, 2.0, 4.0)
 

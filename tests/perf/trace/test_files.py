@@ -112,7 +112,7 @@ def test_trace_shows_recorded_compute_spans():
     assert slices(chrome_trace(run, break_down_run(run)), 0) == [
         ("compute", "mm", 0.0, 1e6),
         ("steps", "epoch", 0.0, 4e6),
-        ("lane side", "x", 1e6, 1e6),
+        ("background task side", "x", 1e6, 1e6),
     ]
 
 
@@ -131,7 +131,9 @@ def test_trace_shows_background_task_stalls():
             blocked=[BlockedInterval(0.0, 2.0, ("g", 0), "side")],
         )
     )
-    assert ("lane side", "stands in all_reduce", 0.0, 2e6) in slices(chrome_trace(run, break_down_run(run)), 0)
+    assert ("background task side", "waits in all_reduce", 0.0, 2e6) in slices(
+        chrome_trace(run, break_down_run(run)), 0
+    )
 
 
 def test_trace_keeps_the_first_steps_only():

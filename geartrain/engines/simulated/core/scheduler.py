@@ -137,7 +137,7 @@ class SimThread:
         self.polls_at_last_read = -POLLS_BEFORE_SKIP
         self.read_time, self.reads = -1.0, 0  # time of the last `local_time` call, and calls at that time
         self.waits_for: SimEvent | None = None
-        self.ended = SimEvent(f"the end of lane {name!r} of rank {rank}")
+        self.ended = SimEvent(f"the end of background task {name!r} of rank {rank}")
         self.error: BaseException | None = None
         self.result: Any = None
         self.state: Any = None
@@ -147,7 +147,7 @@ class SimThread:
         self.os_thread: threading.Thread
 
     def __repr__(self) -> str:
-        return f"rank {self.rank}" + (f" lane {self.name}" if self.name else "")
+        return f"rank {self.rank}" + (f" background task {self.name}" if self.name else "")
 
 
 class _CurrentThread(threading.local):

@@ -256,7 +256,7 @@ def test_exception_in_background_task_fails_rank():
             ctx.spawn(fails, "helper")
         ctx.clock.sleep(5.0)
 
-    with pytest.raises(RankFailed, match="rank 1, lane helper, raised ValueError: in the lane") as caught:
+    with pytest.raises(RankFailed, match="rank 1, background task helper, raised ValueError: in the lane") as caught:
         simulated(main)
     assert caught.value.rank == 1
 
