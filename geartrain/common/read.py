@@ -161,7 +161,7 @@ _EXPECTED_BY_ERROR_TYPE = {
 }
 
 
-def validate_dataclass(
+def validate_data(
     schema: type[_T], data: Any, source: str, description: str, error: type[ConfigurationError], *, key: str = ""
 ) -> _T:
     """Convert parsed JSON or TOML data to `schema`. See `validate_json` for arguments and errors."""

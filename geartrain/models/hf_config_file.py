@@ -18,7 +18,7 @@ from pydantic import ConfigDict, Field, with_config
 from typing_extensions import TypedDict
 
 from geartrain.common.errors import TaskError
-from geartrain.common.read import read_text, validate_dataclass, validate_json
+from geartrain.common.read import read_text, validate_data, validate_json
 from geartrain.common.resource_limits import MAX_INT_OPTION
 
 _DESCRIPTION = "Hugging Face configuration"
@@ -76,7 +76,7 @@ def read_config(path: Path) -> Mapping[str, Any]:
 
 def check_family_config(config: Mapping[str, Any], source: str) -> None:
     """Raise `TaskError` if a value that a built-in model family reads has the wrong type or is out of range."""
-    validate_dataclass(_FamilyConfig, config, repr(source), _DESCRIPTION, TaskError)
+    validate_data(_FamilyConfig, config, repr(source), _DESCRIPTION, TaskError)
 
 
 def load_transformers_config(path: Path) -> Any:
@@ -134,7 +134,7 @@ def _sanitize(value: Any, source: str, key: str = "") -> Any:
 
 
 def _check(schema: Any, value: Any, source: str, key: str) -> Any:
-    return validate_dataclass(schema, value, source, _DESCRIPTION, TaskError, key=key)
+    return validate_data(schema, value, source, _DESCRIPTION, TaskError, key=key)
 
 
 @contextmanager

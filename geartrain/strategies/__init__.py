@@ -20,7 +20,7 @@ from typing_extensions import TypedDict
 
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.common.plugins import PluginRegistry
-from geartrain.common.read import read_toml, record_input_file, validate_dataclass
+from geartrain.common.read import read_toml, record_input_file, validate_data
 from geartrain.common.usercode.loader import load_user_class
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
@@ -204,7 +204,7 @@ def _from_file(path: Path, options: Mapping[str, str]) -> Strategy:
     table = read_toml(path, "strategy file", StrategyError)
     record_input_file(path)
     if "strategy" in table:
-        validate_dataclass(_PlanFile, table, repr(str(path)), "plan", StrategyError)
+        validate_data(_PlanFile, table, repr(str(path)), "plan", StrategyError)
     try:
         if "strategy" in table:
             for key in sorted(table.keys() - _PlanFile.__optional_keys__):

@@ -113,7 +113,7 @@ def sent_per_step(record: RunRecord, steps: int, skip: int = 0) -> list[Traffic]
 
 def op_without_id(op: CommOp) -> tuple[Any, ...]:
     """Return an op's fields without its identifier, which depends on the order in which messages were matched."""
-    return op.posted, op.done, op.kind, op.lane, op.nbytes, op.messages, op.peers
+    return op.posted, op.done, op.kind, op.task_name, op.nbytes, op.messages, op.peers
 
 
 def predicted_traffic(

@@ -31,7 +31,7 @@ from pydantic import Field
 
 from geartrain.analysis.calibration.kernel_fits import HoldoutError, MatmulTiming, fit_curve, fit_matmul, holdout_error
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, validate_dataclass
+from geartrain.common.read import read_json, validate_data
 from geartrain.common.resource_limits import check_memory
 from geartrain.common.torch_compat import is_composite_op
 from geartrain.perf.cluster.device import Device
@@ -158,7 +158,7 @@ def _read_events(path: Path) -> list[_ProfilerEvent]:
         )
     source, description = repr(str(path)), "trace of torch.profiler"
     return [
-        validate_dataclass(_ProfilerEvent, event, source, description, ConfigurationError, key=f"traceEvents[{index}]")
+        validate_data(_ProfilerEvent, event, source, description, ConfigurationError, key=f"traceEvents[{index}]")
         for index, event in enumerate(events)
         if not isinstance(event, dict) or event.get("ph") == "X"
     ]

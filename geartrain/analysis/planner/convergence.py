@@ -16,7 +16,7 @@ from pydantic import BaseModel, NonNegativeInt, PositiveInt
 
 from geartrain.analysis.compare.folder import COMPARE_FILE, read_grid
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, validate_dataclass
+from geartrain.common.read import read_json, validate_data
 
 _REFERENCE = "synchronous"
 
@@ -89,7 +89,7 @@ def _read_rows(folder: Path) -> list[_ResultRow]:
             f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
         )
     content = read_json(folder / COMPARE_FILE, "list of results", ConfigurationError)
-    rows = validate_dataclass(
+    rows = validate_data(
         list[_ResultRow], content, repr(str(folder / COMPARE_FILE)), "list of results", ConfigurationError
     )
     return [row for row in rows if row.error is None and row.steps]

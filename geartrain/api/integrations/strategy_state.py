@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.common.read import validate_dataclass
+from geartrain.common.read import validate_data
 from geartrain.common.write import check_no_symlinks, write_files_atomically
 from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
 from geartrain.training.checkpoint.files import Checksums, file_checksum, folder_checksums
@@ -104,7 +104,7 @@ class StrategyStateStore:
     def _read_verified(self, folder: Path) -> dict[str, Any]:
         path, description = folder / _MANIFEST_FILE, "strategy state"
         content = read_checksummed_json(path, description)
-        manifest = validate_dataclass(_StateManifest, content, repr(str(path)), description, StrategyError)
+        manifest = validate_data(_StateManifest, content, repr(str(path)), description, StrategyError)
         if manifest.strategy != str(self._strategy):
             raise StrategyError(f"it was saved by {manifest.strategy}, and this run uses {self._strategy}")
         if manifest.model != self._model_digest:

@@ -22,7 +22,7 @@ from geartrain.cli.launch import run_on_leader
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.cli.worker_counts import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import validate_dataclass
+from geartrain.common.read import validate_data
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,7 +118,7 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
             "resume=True"
         )
     source = repr(str(options.resume / GRID_FILE))
-    saved = validate_dataclass(
+    saved = validate_data(
         CompareOptions, {**saved, "out": None}, source, "description of a grid", ConfigurationError, key="asked"
     ).persistent_options()
     current = options.persistent_options()

@@ -70,7 +70,7 @@ class EmulatedAccelerator:
                 self.wait_for_device()
                 accounting.set_account(None)
 
-    def enter_lane(self) -> None:
+    def enter_background_task(self) -> None:
         """Charge the calling thread's operators to the device until the thread ends."""
         mode: Any = _EmulatedTimingMode(self, self._costs)
         mode.__enter__()

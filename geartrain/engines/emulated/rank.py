@@ -107,7 +107,7 @@ class EmulationHooks:
 
     def enter_task(self) -> None:
         if self._accelerator is not None:
-            self._accelerator.enter_lane()
+            self._accelerator.enter_background_task()
 
     def begin_program(self) -> None:
         signal_program_start()

@@ -118,11 +118,11 @@ class Recorder:
         entry = BlockedInterval(self.now(), -1.0, key, self.task_name, what)
         if self.recording:
             self.log.blocked.append(entry)
-        self.waits[entry.lane] = entry
+        self.waits[entry.task_name] = entry
         try:
             yield
         finally:
-            self.waits.pop(entry.lane, None)
+            self.waits.pop(entry.task_name, None)
             entry.end = self.now()
             self.resume()
 

@@ -104,7 +104,7 @@ class RealDatagrams(Datagrams):
     def _standalone_send_op(self, size: int) -> CommOp:
         """Return the log entry for sends made outside `operation`."""
         now, op = self._recorder.now(), self._last
-        if op is None or now - op.posted > _LOG_MERGE_WINDOW or op.lane != self._recorder.task_name:
+        if op is None or now - op.posted > _LOG_MERGE_WINDOW or op.task_name != self._recorder.task_name:
             key = (self._name, "d", self._rank, self._num_sends)
             op = self._last = CommOp(key, "send", 0, 0, now, self._recorder.task_name, (self._rank,), size, done=now)
             self._num_sends += 1

@@ -233,7 +233,7 @@ class RecordedWork(dist.Work):
         entry = BlockedInterval(recorder.now(), -1.0, op.key, recorder.task_name, op.kind)
         recorder.stamp(entry, "begin")
         recorder.log.blocked.append(entry)
-        recorder.waits[entry.lane] = entry
+        recorder.waits[entry.task_name] = entry
         try:
             done = self._wait(timeout)
             recorder.arrivals += 1
@@ -242,7 +242,7 @@ class RecordedWork(dist.Work):
             entry.end = recorder.now()
             raise
         finally:
-            recorder.waits.pop(entry.lane, None)
+            recorder.waits.pop(entry.task_name, None)
             recorder.resume()
         if self._any_source is not None:
             self._group.assign_message_key(op, recv_source_rank(self._work), self._group.group_rank, self._any_source)

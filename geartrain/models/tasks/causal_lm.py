@@ -99,7 +99,9 @@ class CausalLM(Task):
         from transformers.utils import cached_file
 
         with self._explain_load_errors():
-            path = cached_file(self.model, "config.json") or Path(self.model, "config.json")
+            path = cached_file(self.model, "config.json")
+            if path is None:
+                raise FileNotFoundError("it has no config.json")
         config = load_transformers_config(Path(path))
         if getattr(config, "quantization_config", None):  # it would import a library, or download kernels
             raise TaskError(f"causal-lm trains float32 weights, but {self.model} is quantized; give the original model")

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.read import read_json, record_input_file, validate_dataclass
+from geartrain.common.read import read_json, record_input_file, validate_data
 from geartrain.common.units import BANDWIDTH, SIZE
 from geartrain.common.write import write_files_atomically
 from geartrain.perf.cluster.device import Device
@@ -127,7 +127,7 @@ class DeviceProfile:
 
     @classmethod
     def _read(cls, data: Any, location: str) -> DeviceProfile:
-        parsed = validate_dataclass(_ProfileFile, data, location, "profile of a device", ConfigurationError)
+        parsed = validate_data(_ProfileFile, data, location, "profile of a device", ConfigurationError)
         return cls(
             **{name: getattr(parsed, name) for name in _PLAIN_FIELDS},
             device=parsed.device,

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 from pydantic import ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, record_input_file, validate_dataclass
+from geartrain.common.read import read_json, record_input_file, validate_data
 from geartrain.common.units import TIME
 from geartrain.common.write import write_files_atomically
 from geartrain.perf.compute.kernel_class import kernel_class
@@ -81,7 +81,7 @@ class TimingTable:
     @classmethod
     def from_dict(cls, data: Any, location: str = "it") -> TimingTable:
         """Build a table from the output of `to_dict`. Raises `ConfigurationError` if it is invalid."""
-        parsed = validate_dataclass(_TimingFile, data, location, "table of times", ConfigurationError)
+        parsed = validate_data(_TimingFile, data, location, "table of times", ConfigurationError)
         entries = {
             (row.op, row.shapes, row.dtypes): TimingEntry(row.seconds, row.flop, row.bytes) for row in parsed.entries
         }

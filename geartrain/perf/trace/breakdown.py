@@ -201,7 +201,7 @@ def _break_down_rank(log: RankLog, ready: _Ready, in_flight: _InFlightSends) -> 
     marks = sorted((mark for mark in log.steps if mark.end >= mark.begin), key=_BY_BEGIN)
     windows = [(mark.begin, mark.end) for mark in marks]
     spans = merge_intervals(
-        (span.begin, span.end) for span in log.spans if span.lane == "" and span.name in _CODEC_SPANS
+        (span.begin, span.end) for span in log.spans if span.task_name == "" and span.name in _CODEC_SPANS
     )
     codec = subtract_intervals(spans, merge_intervals([*waits, *exposed]))
     steps = _break_down_windows(windows, waits, exposed, hidden, comm, codec, log.ops)
@@ -232,20 +232,22 @@ def _ready_time(op: CommOp, entries: list[tuple[float, int]]) -> tuple[float, in
 
 def _in_flight_sends(logs: Sequence[RankLog], ready: Sequence[_Ready]) -> dict[int, _InFlightSends]:
     """Return, per rank, the sorted intervals in which data of its completed sends was in flight."""
-    sends = {op.key: (log.rank, op) for log in logs for op in log.ops if op.kind == "send" and not op.lane}
+    sends = {op.key: (log.rank, op) for log in logs for op in log.ops if op.kind == "send" and not op.task_name}
     by_rank: dict[int, _InFlightSends] = defaultdict(list)
     for log, ready_times in zip(logs, ready, strict=True):
         late = [op for op in log.ops if op.kind == "recv" and op.key in sends and op.done > sends[op.key][1].done >= 0]
-        flights = {lane: _transfer_stalls(log, lane, ready_times) for lane in {op.lane for op in late}}
+        flights = {
+            task_name: _transfer_stalls(log, task_name, ready_times) for task_name in {op.task_name for op in late}
+        }
         for op in late:
             rank, send = sends[op.key]
-            by_rank[rank] += [(*piece, send) for piece in _within(flights[op.lane], send.done, op.done)]
+            by_rank[rank] += [(*piece, send) for piece in _within(flights[op.task_name], send.done, op.done)]
     return {rank: _disjoint(pieces) for rank, pieces in by_rank.items()}
 
 
-def _transfer_stalls(log: RankLog, lane: str, ready: _Ready) -> list[Interval]:
+def _transfer_stalls(log: RankLog, task_name: str, ready: _Ready) -> list[Interval]:
     """Return the intervals in which a task was blocked on operations that were ready."""
-    blocked = (interval for interval in log.blocked if interval.lane == lane and interval.key in ready)
+    blocked = (interval for interval in log.blocked if interval.task_name == task_name and interval.key in ready)
     return merge_intervals((max(interval.begin, ready[interval.key or ()][0]), interval.end) for interval in blocked)
 
 
@@ -287,10 +289,10 @@ def _reclassify_in_flight(rank: int, parts: Sequence[Stall], in_flight: _InFligh
 def _classify_stalls(log: RankLog, ready: _Ready, end: float) -> list[Stall]:
     """Return the main thread's stalls in order, each split at its operation's ready time."""
     ops = {op.key: op for op in log.ops}
-    background_ops = sorted((op for op in log.ops if op.lane and op.done >= 0), key=_BY_DONE)
+    background_ops = sorted((op for op in log.ops if op.task_name and op.done >= 0), key=_BY_DONE)
     parts: list[Stall] = []
     now = 0.0  # overlapping blocked intervals count once
-    for blocked in sorted((b for b in log.blocked if b.lane == ""), key=_BY_BEGIN):
+    for blocked in sorted((b for b in log.blocked if b.task_name == ""), key=_BY_BEGIN):
         begin, stop = max(blocked.begin, now), blocked.end if blocked.end >= blocked.begin else end
         if stop <= begin:
             continue

@@ -78,7 +78,7 @@ def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) 
 def _rank_events(
     log: RankLog, rank: RankBreakdown, window: Interval, faults: Sequence[_Slice]
 ) -> Iterator[ChromeEvent]:
-    task_names = sorted({b.lane for b in log.blocked} | {span.lane for span in log.spans} - {""})
+    task_names = sorted({b.task_name for b in log.blocked} | {span.task_name for span in log.spans} - {""})
     rows = _pack_rows(_transfers(log, rank, window))
     names = ["steps", "compute", "wait", "exposed communication"]
     names += ["communication" if row == 0 else f"communication {row + 1}" for row in range(len(rows))]
@@ -105,9 +105,9 @@ def _rank_events(
 def _main_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_Slice]:
     for step in rank.steps:
         yield step.times.begin, step.times.end, "steps", f"step {step.step}", step.values
-    computed = [span for span in log.spans if span.lane == "" and span.kind == "compute"]
+    computed = [span for span in log.spans if span.task_name == "" and span.kind == "compute"]
     for span in log.spans:
-        if span.lane == "":
+        if span.task_name == "":
             yield span.begin, span.end, "compute" if span.kind == "compute" else "steps", span.name, {}
     if not computed:
         windows = [(step.times.begin, step.times.end) for step in rank.steps] or [(0.0, rank.total.end)]
@@ -121,18 +121,18 @@ def _main_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_Slice]:
 def _background_slices(log: RankLog) -> Iterator[_Slice]:
     kinds = {op.key: op.kind for op in log.ops}
     for blocked in log.blocked:
-        if blocked.lane:
+        if blocked.task_name:
             what = blocked.reason if blocked.key is None else kinds.get(blocked.key, blocked.reason)
             yield (
                 blocked.begin,
                 blocked.end,
-                f"background task {blocked.lane}",
+                f"background task {blocked.task_name}",
                 f"waits in {what or 'something else'}",
                 {},
             )
     for span in log.spans:
-        if span.lane:
-            yield span.begin, span.end, f"background task {span.lane}", span.name, {}
+        if span.task_name:
+            yield span.begin, span.end, f"background task {span.task_name}", span.name, {}
 
 
 def _stall_label(what: str, peer: int | None, kind: str) -> str:

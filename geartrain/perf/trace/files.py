@@ -26,7 +26,7 @@ from typing import Any
 
 from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, validate_dataclass
+from geartrain.common.read import read_json, validate_data
 from geartrain.common.write import make_folder, report_write_errors, write_files_atomically
 from geartrain.perf.trace.breakdown import RankBreakdown, RunBreakdown
 from geartrain.perf.trace.chrome import chrome_trace
@@ -170,7 +170,7 @@ def read_checksummed_json(
     content = read_json(path, description, ConfigurationError, max_bytes=MAX_RUN_FILE_BYTES)
     checksum = content.pop(CHECKSUM_KEY, None) if isinstance(content, dict) else None
     # The schema comes first, because its message names the key.
-    valid: dict[str, Any] = validate_dataclass(
+    valid: dict[str, Any] = validate_data(
         schema or dict[str, Any], content, repr(str(path)), description, ConfigurationError
     )
     if checksum is None and require_checksum:

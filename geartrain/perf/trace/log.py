@@ -29,7 +29,7 @@ class CommOp:
         messages: Number of messages sent by this rank.
         posted: Time at which this rank entered the operation, in seconds.
         done: Time at which it completed on this rank; negative until then.
-        lane: Name of the background task that posted it, or "" for the main thread.
+        task_name: Name of the background task that posted it, or "" for the main thread.
         peers: Global ranks of all participants, including this one.
         size: Size of the user's tensor in bytes.
     """
@@ -39,7 +39,7 @@ class CommOp:
     nbytes: int
     messages: int
     posted: float
-    lane: str
+    task_name: str
     peers: tuple[int, ...]
     size: int
     done: float = -1.0
@@ -52,7 +52,7 @@ class BlockedInterval:
     begin: float
     end: float
     key: OpKey | None
-    lane: str
+    task_name: str
     reason: str = ""
 
 
@@ -63,7 +63,7 @@ class Span:
     begin: float
     end: float
     name: str
-    lane: str
+    task_name: str
     kind: str = "user"
 
 

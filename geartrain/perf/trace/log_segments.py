@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import validate_dataclass
+from geartrain.common.read import validate_data
 from geartrain.common.tagged_json import dump_tagged_json, load_tagged_json
 from geartrain.perf.trace.log import BlockedInterval, CommOp, OpKey, RankLog, RunRecord, StepMark
 
@@ -52,7 +52,7 @@ def _encode_entry(value: Any) -> dict[str, Any]:
 def load_log_segment(data: bytes) -> LogSegment:
     """Parse the output of `dump_log_segment`. Raises `ValueError` if the data is corrupt or of another type."""
     try:
-        return validate_dataclass(LogSegment, load_tagged_json(data), "the file", "log segment", ConfigurationError)
+        return validate_data(LogSegment, load_tagged_json(data), "the file", "log segment", ConfigurationError)
     except ConfigurationError as error:
         raise ValueError(str(error)) from error
 
@@ -135,7 +135,7 @@ def _append_log(
     merged_log: RankLog, log: RankLog, process: int, since: float, original_times: Mapping[OpKey, float]
 ) -> None:
     """Append the entries that a process logged after it started training."""
-    reposted = {op.lane: op.posted for op in log.ops if op.key in original_times}  # the latest per task
+    reposted = {op.task_name: op.posted for op in log.ops if op.key in original_times}  # the latest per task
 
     def name(key: OpKey) -> OpKey:
         return (process, *key) if process else key
@@ -149,7 +149,7 @@ def _append_log(
         if interval.key is None:
             merged_log.blocked.append(interval)
             continue
-        waited_before = interval.key in original_times and interval.begin <= reposted[interval.lane]
+        waited_before = interval.key in original_times and interval.begin <= reposted[interval.task_name]
         begin = original_times[interval.key] if waited_before else interval.begin
         merged_log.blocked.append(replace(interval, key=name(interval.key), begin=begin))
     merged_log.spans += [span for span in log.spans if span.begin >= since]
@@ -163,9 +163,9 @@ def _original_post_times(ops: Sequence[CommOp], since: float, pending: Sequence[
     reposted = sorted((op for op in ops if op.posted >= since), key=attrgetter("posted")) if pending else []
     post_times: dict[OpKey, float] = {}
     for original in pending:
-        signature = (original.kind, original.lane, original.size)
+        signature = (original.kind, original.task_name, original.size)
         match = next(
-            (op for op in reposted if (op.kind, op.lane, op.size) == signature and op.key not in post_times), None
+            (op for op in reposted if (op.kind, op.task_name, op.size) == signature and op.key not in post_times), None
         )
         if match is not None:
             post_times[match.key] = original.posted

@@ -25,7 +25,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_bytes, validate_dataclass
+from geartrain.common.read import read_bytes, validate_data
 from geartrain.common.torch_compat.checkpoint import METADATA_GLOBALS, make_storage_info
 from geartrain.training.checkpoint.serialization import MAX_INDEX_BYTES, report_invalid_state
 
@@ -150,7 +150,7 @@ def read_dcp_metadata(folder: Path) -> Metadata:
     data = read_bytes(path, description, ConfigurationError, MAX_INDEX_BYTES)
     with report_invalid_state(folder):
         parsed = _PickleParser().parse(data)
-        schema = validate_dataclass(_MetadataSchema, parsed, repr(str(path)), description, ConfigurationError)
+        schema = validate_data(_MetadataSchema, parsed, repr(str(path)), description, ConfigurationError)
         return Metadata(
             state_dict_metadata={key: _storage_metadata(entry) for key, entry in schema.state_dict_metadata},
             planner_data=dict(schema.planner_data),

@@ -21,7 +21,7 @@ from typing import Annotated, Any
 from pydantic import Field, NonNegativeFloat, NonNegativeInt
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import validate_dataclass
+from geartrain.common.read import validate_data
 from geartrain.common.write import check_no_symlinks
 from geartrain.perf.trace.files import read_checksummed_json
 from geartrain.perf.trace.log import RunRecord
@@ -114,7 +114,7 @@ def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
     )
     if info.pop("format", None) != FORMAT_VERSION:
         raise ConfigurationError(f"{str(checkpoint)!r} is not a {description}: it is of another version of geartrain")
-    metadata = validate_dataclass(
+    metadata = validate_data(
         CheckpointMetadata, {**info, "path": checkpoint}, repr(str(checkpoint)), description, ConfigurationError
     )
     if len(metadata.ranks) != metadata.num_workers + metadata.num_services or metadata.num_workers < 1:

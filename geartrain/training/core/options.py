@@ -127,9 +127,8 @@ def _validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
     bounds, limit = option.range, option.type(option.limit)
     lowest = -limit if bounds.min is None else max(bounds.min, -limit)
     highest = limit if bounds.max is None else min(bounds.max, limit)
-    return pydantic.TypeAdapter(
-        Annotated[option.type, pydantic.Field(ge=lowest, le=highest, gt=bounds.above, lt=bounds.below)]
-    )
+    bounded: Any = Annotated[option.type, pydantic.Field(ge=lowest, le=highest, gt=bounds.above, lt=bounds.below)]
+    return pydantic.TypeAdapter(bounded)
 
 
 def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:

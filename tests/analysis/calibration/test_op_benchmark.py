@@ -35,7 +35,7 @@ def small():
 def test_operations_are_recorded_in_order_by_phase(small):
     """A 16 x 16 linear layer on 4 samples with cross entropy and momentum matches a handwritten list."""
     step = [call for call in small.step if "_to_copy" not in call.cost.name]
-    assert op_names(step, "forward") == ["addmm", "_log_softmax", "nll_loss_forward"]
+    assert op_names(step, "forward") == ["addmm", "_log_softmax", "nll_loss_forward", "full_like"]
     assert op_names(step, "backward") == ["nll_loss_backward", "_log_softmax_backward_data", "mm", "sum"]
     assert op_names(step, "update") == ["mul_", "add_", "add_"] * 2
 
@@ -72,7 +72,7 @@ def test_every_operation_of_a_task_runs_by_itself(name, batch):
 def test_recording_includes_strategy_operations():
     alone = {call.cost.name for call in record_task(SmallOpsTask(blocks=0)).step}
     together = {call.cost.name for call in record_task(SmallOpsTask(blocks=0), 8, "synchronous", 2).step}
-    assert alone - together == set() and "aten.full_like.default" in together - alone
+    assert alone - together == set() and "aten.copy_.default" in together - alone
 
 
 def test_failing_operation_is_skipped_and_reported():

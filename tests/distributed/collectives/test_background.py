@@ -55,7 +55,7 @@ def test_background_collective_accepts_output_tensor():
 
     results = run(main, 2)
     assert torch.equal(torch.cat(results.results), total(2, 8))
-    assert {op.lane for log in results.logs for op in log.ops} == {"scatter"}
+    assert {op.task_name for log in results.logs for op in log.ops} == {"scatter"}
 
 
 def benchmark_all_kinds(ctx):

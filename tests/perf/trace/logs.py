@@ -5,8 +5,8 @@ from geartrain.perf.trace.log import BlockedInterval, CommOp, RankLog, RunRecord
 KEY = ("g", 0)
 
 
-def op(key, posted, done, *, kind="all_reduce", nbytes=100, messages=2, lane="", peers=(0, 1)):
-    return CommOp(key, kind, nbytes, messages, posted, lane, peers, 200, done)
+def op(key, posted, done, *, kind="all_reduce", nbytes=100, messages=2, task_name="", peers=(0, 1)):
+    return CommOp(key, kind, nbytes, messages, posted, task_name, peers, 200, done)
 
 
 def rank(number, *, ops=(), blocked=(), steps=(), spans=(), end=10.0, role="worker"):

@@ -48,7 +48,7 @@ def test_stall_without_operation_is_unattributed_wait():
 
 def background_ring_run():
     """Return a run that blocks at 4 s on a task that sends at 1-3 s and, after waiting, from 6 s."""
-    ops = [op(("g", 0), 1.0, 3.0, lane="ring"), op(("g", 1), 3.0, 8.0, lane="ring")]
+    ops = [op(("g", 0), 1.0, 3.0, task_name="ring"), op(("g", 1), 3.0, 8.0, task_name="ring")]
     mine = rank(0, ops=ops, blocked=[BlockedInterval(4.0, 9.0, None, "", "background task ring")])
     return record(mine, rank(1, ops=[op(("g", 0), 1.0, 3.0), op(("g", 1), 6.0, 8.0)]))
 
@@ -70,7 +70,7 @@ def test_sleep_is_a_wait_despite_background_communication():
 
 
 def test_background_stalls_do_not_count():
-    log = rank(0, ops=[op(KEY, 0.0, 9.0, lane="side", nbytes=7)], blocked=[BlockedInterval(0.0, 9.0, KEY, "side")])
+    log = rank(0, ops=[op(KEY, 0.0, 9.0, task_name="side", nbytes=7)], blocked=[BlockedInterval(0.0, 9.0, KEY, "side")])
     total = break_down_run(record(log)).ranks[0].total
     assert (total.wait, total.hidden_communication, total.bytes_sent) == (0.0, 9.0, 7)
 
@@ -160,9 +160,9 @@ def buffered_push(*, straggler: float):
     server = rank(
         2,
         ops=[
-            op(push, 0.0, 5.0, kind="recv", lane="serve", peers=(0, 2)),
-            op(late, 0.0, max(5.0, straggler + 0.5), kind="recv", lane="serve", peers=(1, 2)),
-            op(pull, 6.0 if straggler < 5 else straggler + 1, 8.0, kind="send", lane="serve", peers=(2, 0)),
+            op(push, 0.0, 5.0, kind="recv", task_name="serve", peers=(0, 2)),
+            op(late, 0.0, max(5.0, straggler + 0.5), kind="recv", task_name="serve", peers=(1, 2)),
+            op(pull, 6.0 if straggler < 5 else straggler + 1, 8.0, kind="send", task_name="serve", peers=(2, 0)),
         ],
         blocked=[
             BlockedInterval(0.0, 5.0, push, "serve"),

@@ -127,7 +127,7 @@ def test_trace_shows_background_task_stalls():
     run = record(
         rank(
             0,
-            ops=[op(("g", 0), 0.0, 2.0, lane="side", peers=(0,))],
+            ops=[op(("g", 0), 0.0, 2.0, task_name="side", peers=(0,))],
             blocked=[BlockedInterval(0.0, 2.0, ("g", 0), "side")],
         )
     )

@@ -351,7 +351,9 @@ def test_an_exchange_sends_the_model_once_each_way(text, workers):
     engine = SimulatedEngine(ConstantCompute(20e-6))
     task = IntegerGradTask()
     record = engine.run(StepRunner(parse(text), task, steps=8, batch=8), CLUSTER, workers=workers)
-    sends = [(log.rank, op) for log in record.logs for op in log.ops if op.lane == "averaging" and op.kind == "send"]
+    sends = [
+        (log.rank, op) for log in record.logs for op in log.ops if op.task_name == "averaging" and op.kind == "send"
+    ]
     exchanges = [log.counts.get("exchanges", 0) for log in record.logs]
     assert {op.nbytes for _, op in sends} == {31 * 4}
     assert [sum(rank == other for other, _ in sends) for rank in range(0, workers, 2)] == exchanges[::2]
@@ -502,7 +504,7 @@ def test_resume_between_exchanges_is_exact(text, workers, tmp_path):
     """Compute takes time, so each checkpoint catches the background exchange at a different point."""
     how = {"workers": workers, "task": DropoutTask(), "engine": SimulatedEngine(ConstantCompute(20e-6))}
     whole = train_saved(text, tmp_path / "whole", 8, **how)
-    averaged = [op.posted for log in whole.logs for op in log.ops if op.lane == "averaging" and op.kind == "send"]
+    averaged = [op.posted for log in whole.logs for op in log.ops if op.task_name == "averaging" and op.kind == "send"]
     for ended in (3, 5, 7):
         folder = tmp_path / str(ended)
         train_saved(text, folder, ended, **how)

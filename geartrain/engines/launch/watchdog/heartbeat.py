@@ -184,7 +184,7 @@ class HeartbeatWriter:
             if function:
                 return Heartbeat(state="waiting", operation=function)
             recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_RECENT_OPS)
-            if op := next((op for op in recent if op.done < 0 and not op.lane), None):
+            if op := next((op for op in recent if op.done < 0 and not op.task_name), None):
                 return Heartbeat(state="waiting", operation=_describe_operation(op.kind, op.key), peers=op.peers)
         return Heartbeat(state="running", idle=idle, spinning=probe.spinning)
 
