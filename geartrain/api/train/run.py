@@ -76,7 +76,8 @@ def train(
         task: A `Task`, the name of a built-in task, or "FILE.py:NAME".
         steps: Total number of optimizer steps, including those before a resume.
         strategy: For example "fsdp" or `geartrain.DiLoCo(period=50)`. Default: "ddp", or "single" for one worker.
-        workers: Number of training processes. Default: as many as the launcher started, else one per GPU, else 1.
+        workers: Number of training processes. Default: as many as the launcher started, else one per GPU in a
+            real run, else 1.
         batch: Global batch size. Default: that of the resumed checkpoint, else 32 per worker.
         seed: Seed for the weights, the data order and dropout.
         evaluate: Evaluate the final model. Evaluation needs memory for the unsharded model on one device.
@@ -127,7 +128,7 @@ def train(
             run = RunConfig(
                 task=resolved_task,
                 strategy=strategy,
-                workers=_default_workers() if workers is None else workers,
+                workers=_default_workers(engine) if workers is None else workers,
                 batch=start.run.get("batch") if start and batch is None else batch,
                 engine=engine,
                 cluster=cluster,
@@ -173,9 +174,11 @@ class _TrainOptions:
             raise ConfigurationError("--timeout does not apply to --engine simulated; leave it out")
 
 
-def _default_workers() -> int:
+def _default_workers(engine: str) -> int:
     leader = current_coordinator()
-    return leader.topology.env.size if leader else max(torch.cuda.device_count(), 1)
+    if leader:
+        return leader.topology.env.size
+    return max(torch.cuda.device_count(), 1) if engine == "real" else 1
 
 
 def _train_in(

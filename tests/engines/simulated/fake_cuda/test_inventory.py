@@ -21,6 +21,7 @@ def test_inventory_lists_exactly_the_patched_attributes():
     patterns = {f"{owner}.{name}" for owner, names in entries for name in names.split()}
     owners = {owner: pkgutil.resolve_name(owner) for owner, _ in entries}
     owners |= {name: module for name, module in sys.modules.items() if name.startswith("torch.") and module}
+    del owners["torch.ops"]  # It caches the namespaces that were looked up.
     before = attributes(owners)
 
     def list_changes(rank):
