@@ -25,7 +25,7 @@ def require_posix(feature: str) -> None:
     if not IS_POSIX:
         raise ConfigurationError(
             f"{feature} needs Linux or macOS.\n"
-            "  on Windows, run geartrain in WSL 2 (`wsl --install`); predict, plan and attach work without it"
+            "  on Windows, run geartrain in WSL 2; predict, plan and attach work without it"
         )
 
 

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
-
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_size
 
@@ -67,6 +65,8 @@ def reserve_file_descriptors(count: int) -> None:
     """Raise the soft limit on open files, which is only 256 on macOS, so that `count` more fit if possible."""
     import resource
 
+    import psutil
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = psutil.Process().num_fds() + count
     if 0 <= soft < needed:
@@ -81,13 +81,28 @@ def max_parallel_runs(nbytes: float) -> int:
     return cores if not nbytes or free is None else max(1, min(cores, int(free // nbytes)))
 
 
+def host_memory() -> tuple[int, int] | None:
+    """Return the host's (total, available) memory in bytes, or None where psutil does not work.
+
+    Predictions and `attach` must run there too, so the modules that they load import psutil only inside functions.
+    """
+    try:
+        import psutil
+
+        memory = psutil.virtual_memory()
+    except (ImportError, OSError):
+        return None
+    return memory.total, memory.available
+
+
 def free_memory() -> int | None:
     """Return the bytes that this process can allocate without swapping, or None if unknown."""
     return min(_memory_limits(), default=None)
 
 
 def _memory_limits() -> Iterator[int]:
-    yield psutil.virtual_memory().available
+    if memory := host_memory():
+        yield memory[1]
     for folder in _cgroup_folders("memory"):
         limit = _read_limit(folder / "memory.max", folder / "memory.limit_in_bytes")
         used = _read_limit(folder / "memory.current", folder / "memory.usage_in_bytes")

@@ -43,16 +43,16 @@ def run_session(folder, features, **variables):
 @pytest.mark.multi
 @pytest.mark.extended
 def test_everything_but_emulation_works_without_linux(tmp_path):
-    failures = run_session(tmp_path, "import simulate parallel_compare real emulate attach", PRETEND_PLATFORM="macos")
+    failures = run_session(tmp_path, "import simulate real train emulate attach", PRETEND_PLATFORM="macos")
     assert list(failures) == ["emulate"] and "needs Linux" in failures["emulate"], failures
 
 
 @pytest.mark.multi
 @pytest.mark.extended
 def test_windows_predicts_plans_and_attaches_and_otherwise_points_to_wsl(tmp_path):
-    features = "import predict plan compare simulate real emulate attach"
+    features = "import predict plan compare simulate real train emulate attach"
     failures = run_session(tmp_path, features, PRETEND_PLATFORM="windows")
-    assert list(failures) == ["simulate", "real", "emulate"], failures
+    assert list(failures) == ["simulate", "real", "train", "emulate"], failures
     assert all("WSL" in message for message in failures.values())
 
 

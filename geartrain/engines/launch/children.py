@@ -25,7 +25,6 @@ from types import ModuleType
 from typing import Any, Literal, Protocol
 
 import cloudpickle
-import psutil
 
 from geartrain.common.platforms import IS_LINUX, IS_POSIX, require_posix
 from geartrain.engines.launch import linux
@@ -147,6 +146,8 @@ def kill_process_group(pid: int) -> None:
 
 def is_stopped(pid: int) -> bool:
     """Return whether a signal such as SIGSTOP has stopped a process."""
+    import psutil
+
     try:
         return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
     except psutil.Error:

@@ -18,8 +18,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import psutil
-
 from geartrain.common.platforms import require_network_namespaces
 
 RUN_ID_ENV = "GEARTRAIN_EMULATED_RUN"
@@ -38,6 +36,8 @@ class ProcessIdentity:
     @staticmethod
     def from_pid(pid: int) -> ProcessIdentity | None:
         """Return the identity of process `pid`, or None if it has exited."""
+        import psutil
+
         try:
             boot_time, process = psutil.boot_time(), psutil.Process(pid)
             if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
@@ -124,6 +124,8 @@ def kill_run_processes(run: str, except_pid: int | None = None) -> int:
 
 def find_run_processes(run: str) -> Iterator[ProcessIdentity]:
     """Yield the processes whose environment contains the ID of `run`."""
+    import psutil
+
     for pid in psutil.pids():
         with suppress(psutil.Error, OSError):
             if psutil.Process(pid).environ().get(RUN_ID_ENV) == run and (identity := ProcessIdentity.from_pid(pid)):

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-import psutil
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.elastic.rendezvous import (
     RendezvousHandler,
@@ -24,6 +24,8 @@ from torch.distributed.elastic.rendezvous import (
 
 def ipv4_interfaces() -> dict[str, str]:
     """Return the first IPv4 address of each interface that has one."""
+    import psutil
+
     return {
         name: address.address
         for name, addresses in psutil.net_if_addrs().items()
@@ -33,8 +35,7 @@ def ipv4_interfaces() -> dict[str, str]:
 
 
 LOOPBACK_ADDRESS = "127.0.0.1"
-LOOPBACK_INTERFACE = next((name for name, address in ipv4_interfaces().items() if address == LOOPBACK_ADDRESS), "lo")
-
+LOOPBACK_INTERFACE = {"darwin": "lo0", "win32": "Loopback Pseudo-Interface 1"}.get(sys.platform, "lo")
 LOOPBACK_ENV = {name: LOOPBACK_INTERFACE for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")}
 """Environment for single-host ranks. It overrides shell values meant for multi-node runs."""
 

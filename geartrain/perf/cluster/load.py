@@ -11,11 +11,11 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
 import tomlkit
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.common.read import read_text
+from geartrain.common.resource_limits import host_memory
 from geartrain.common.units import POWER, format_bandwidth, format_flops, format_size
 from geartrain.perf.cluster.device import Device, load_device
 from geartrain.perf.cluster.events import Recovery
@@ -105,8 +105,10 @@ def local_cluster() -> Cluster:
     Any number of ranks may be placed; that more ranks than cores slow each other down is not modelled.
     """
     cores = os.cpu_count() or 1
-    memory = psutil.virtual_memory().total
-    measured = f"{cores} cores and memory: the operating system"
+    if reported := host_memory():
+        memory, measured = reported[0], f"{cores} cores and memory: the operating system"
+    else:
+        memory, measured = 8 * 2**30, f"{cores} cores: the operating system; 8 GiB of memory: assumed"
     core = Device(
         name="cpu",
         flops={"fp32": 32e9, "fp64": 16e9},

@@ -69,7 +69,8 @@ FEATURES = {
     "simulate": simulate,
     "compare": lambda: compare(cluster="ethernet-1g", jobs=1),
     "parallel_compare": lambda: compare(cluster="ethernet-1g", jobs=2),
-    "real": lambda: compare("ddp,local_sgd,switchml", engine="real", out="runs"),
+    "real": lambda: compare("ddp,local_sgd,switchml,pipeline", engine="real", out="runs"),
+    "train": lambda: gt.train("digits", workers=2, steps=2, out="trained", checkpoint_every=1),
     "emulate": lambda: compare(cluster="ethernet-1g", engine="emulated"),
     "attach": attach,
 }

@@ -15,8 +15,6 @@ from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any
 
-import psutil
-
 from geartrain.common.errors import RankFailed
 from geartrain.common.resource_limits import reserve_file_descriptors
 from geartrain.common.seeding import derive_seed
@@ -66,6 +64,8 @@ def _stack_signal() -> int:
 
 def group_cpu_time(groups: Collection[int]) -> float:
     """Return the CPU seconds of the live processes in these OS process groups."""
+    import psutil
+
     total = 0.0
     for pid in psutil.pids():
         with contextlib.suppress(OSError, psutil.Error):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import psutil
-
 from geartrain.common.platforms import IS_LINUX
 
 
@@ -14,6 +12,8 @@ def read_sleep_marker(native_id: int, pid: int | None = None) -> str:
 
     One sample is not conclusive, since a busy thread also sleeps while another holds the GIL.
     """
+    import psutil
+
     if not IS_LINUX:  # Without thread states, wait until the entire process is idle.
         try:
             times = psutil.Process(pid).cpu_times()
