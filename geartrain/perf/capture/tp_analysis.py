@@ -119,7 +119,7 @@ class _LinearDataflow(DispatchMode):
         super().__init__()
         self._model, self._sp_analysis = model, sp_analysis
         self.input_sources: dict[str, frozenset[str]] = {}
-        self.unshardable = set[str]()
+        self.unshardable, self._consumed = set[str](), set[str]()
         self._constant = {storage_key(tensor) for tensor in (*model.parameters(), *model.buffers())}
         self._sources_by_storage: dict[StorageWeakRef, frozenset[str]] = {}
         self._num_heads: dict[str, int] = {}
@@ -133,6 +133,7 @@ class _LinearDataflow(DispatchMode):
         self._sp_analysis.enter_linear(name, inputs, bool(sources))
         self.unshardable |= {name} if name in self.input_sources else set()  # a layer that runs twice
         self.input_sources[name] = sources
+        self._consumed |= sources
         self._current_sources = frozenset() if sources else frozenset({name})
 
     def _record_head_view(self, inputs: list[Tensor], result: Any, sources: frozenset[str]) -> None:
@@ -163,7 +164,9 @@ class _LinearDataflow(DispatchMode):
                     not self._sources_by_storage.get(key, sources) and not _broadcasts_over_heads(tensor, sharded)
                     for key, tensor in inputs.items()
                 )
-                if has_unsharded_input or name not in _SHARDABLE_OPS:
+                # An output that is combined with that of a later pair is a residual stream.
+                is_residual = sources & self._consumed and sources - self._consumed
+                if has_unsharded_input or is_residual or name not in _SHARDABLE_OPS:
                     self.unshardable |= sources
                 if "view" in name:
                     self._record_head_view([*inputs.values()], result, sources)

@@ -153,7 +153,10 @@ class _SplitPlanner:
             elif size > 1 and (block := self._block_of(pair)) is not None:
                 pairs.setdefault(block, []).append(pair)
         paired = {name for pair in proposed for name in (*pair.columns, *pair.rows)}
-        for block in filter(None, pairs):
+        layer_types = {type(self._model.get_submodule(block)) for block in pairs}
+        for block in self._blocks:
+            if type(self._model.get_submodule(block)) not in layer_types or not self._layout.plan_for(block).tensor:
+                continue
             modules = self._model.get_submodule(block).named_modules(prefix=block)
             if rest := [name for name, item in modules if name not in paired and is_linear(item)]:
                 self._note(rest, "left unsplit, because no pair of column- and row-parallel layers was found there")
@@ -168,9 +171,11 @@ class _SplitPlanner:
         if self._layout.pp == 1 and list(self._uniform_parts(owner) if owner else ()) == [owner]:
             self._blocks = [*(block for block in self._blocks if not _contains(owner, block)), owner]
             return owner
-        if self._layout.pp == 1 and self._same_plan("", owner, *names):
+        order = list(self._probe.calls)
+        between = order[min(map(order.index, names)) + 1 : max(map(order.index, names)) + 1]
+        if set(between).isdisjoint(self._layout.split_points) and self._same_plan("", owner, *names):
             return owner
-        self._note(names, "left unsplit, because these layers may be on different stages or have different plans")
+        self._note(names, "left unsplit, because these layers are on different stages or have different plans")
         return None
 
     def _tensor_splits(self, pairs: dict[str, list[TPPair]]) -> Iterator[ModuleSplit]:
@@ -187,9 +192,10 @@ class _SplitPlanner:
 
     def _search(self, block: str, pairs: list[TPPair], plan: BlockPlan) -> TensorSplit:
         size = self._layout.size(plan.tensor)
-        # A pair that spans checkpointed blocks is recomputed in pieces, which could not restore a per-rank RNG state.
+        # Checkpointing and pipelines reset the RNG between blocks, so a pair that spans them cannot keep its own.
         spans_blocks = not any(_contains(name, block) for name in block_names(self._model))
-        random = self._probe.random and not (spans_blocks and plan.activation_checkpoint != "none")
+        resets_rng = plan.activation_checkpoint != "none" or self._layout.pp > 1
+        random = self._probe.random and not (spans_blocks and resets_rng)
         empty = TensorSplit(module=block, axes=plan.tensor, pairs=(), random=random)
         split, remarks = search_pairs(self._probe, empty, pairs, size)
         for pair, remark in remarks:

@@ -193,7 +193,7 @@ class Gear(Strategy):
         if not blocks:
             raise StrategyError(
                 f"gear splits a model that is an ordered list of parts, and {name!r} does not say that it is.\n"
-                "  give the task's `cuts()`: the names of its submodules in order"
+                "  give the task's `split_points()`: the names of its submodules in order"
             )
 
     def equivalences(self) -> tuple[Equivalence, ...]:

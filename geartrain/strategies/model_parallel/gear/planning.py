@@ -145,7 +145,7 @@ def make_plan(
     if len(blocks) < options.gears:
         raise StrategyError(
             f"gear: {options.gears} gears need as many parts, and the model has {len(blocks)} that can be cut apart.\n"
-            f"  use gears={len(blocks)}, or a task whose cuts() lists more parts"
+            f"  use gears={len(blocks)}, or a task whose split_points() lists more parts"
         )
     splits, workers = list(_candidate_splits(options, blocks)), list(_candidate_assignments(options, num_workers))
     if not options.needs_measurement:

@@ -190,7 +190,7 @@ class SPP(Strategy):
             raise StrategyError(
                 "spp cuts a model into stages, but this model is not a chain of parts: one part needs more than the "
                 "output of the part before it.\n"
-                "  use a --task whose cuts() names submodules that, in order, make up the model"
+                "  use a --task whose split_points() names submodules that, in order, make up the model"
             )
         if batch < self.num_microbatches:
             raise StrategyError(
