@@ -83,6 +83,8 @@ test-extended: .venv/.all
 
 test-cuda-build: .venv-cuda/.all
 	.venv-cuda/bin/pytest -q -n $(JOBS) -m cuda_build $(call marked,cuda_build)
+	.venv-cuda/bin/pytest -q --tier quick -n $(JOBS) --dist loadfile \
+	  tests/engines/simulated/fake_cuda tests/engines/simulated/script/test_gpu_scripts.py
 
 soak: .venv/.all
 	$(BIN)/pytest -q -m slow
