@@ -29,6 +29,9 @@ FLAGS = {
     "check": ["--batch", "--cluster", "--json", "--ranks", "--seed", "--steps", "--strategies", "--task"],
     "clusters": ["--json"],
     "compare": [
+        "--lr-scales",
+        "--plot",
+        "--seeds",
         "--batch",
         "--charge-evaluation",
         "--checkpoint-every",

@@ -27,6 +27,7 @@ EXACT = [
     "ddp",
     "ddp:num_microbatches=2,bucket_size=1KiB,exchange=ring",
     "mg_wfbp",
+    "switchml",
     "dear:modules_per_bucket=2",
     "peer_to_peer",
     "peer_to_peer:kind=broadcast",

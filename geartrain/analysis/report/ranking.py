@@ -33,7 +33,7 @@ def ranking_figure(group: RunGroup) -> FigureView:
     runs = [run for run in _sort_group(group) if run in group.completed_runs]
     if group.runs_at_target:
         title, caption = "Time to target", "Training time until each run reached the target, shortest first."
-        bars = [_time_to_target_bar(run, is_best=run is runs[0]) for run in runs]
+        bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.has_seeds) for run in runs]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS], {"time to target": PALETTE[0]})
     else:
         runs = [run for run in runs if run.workers == runs[0].workers]

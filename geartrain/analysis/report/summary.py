@@ -42,10 +42,16 @@ class RunGroup:
         return [run for run in self.timed_runs if run.time_to_target is not None]
 
     @property
+    def has_seeds(self) -> bool:
+        """Whether the runs are repetitions with several seeds, of which the best may just be lucky."""
+        return any("seed" in (run.raw.get("summary") or ()) for run in self.runs)
+
+    @property
     def has_winner(self) -> bool:
         """Whether the first-ranked run can be called the best. Step time decides only among exact strategies."""
         runs = self.completed_runs
-        return len(runs) > 1 and (bool(self.runs_at_target) or not any(run.changes_learning for run in runs))
+        is_decided = bool(self.runs_at_target) or not any(run.changes_learning for run in runs)
+        return len(runs) > 1 and is_decided and not self.has_seeds
 
 
 def group_runs(runs: Sequence[SavedRun]) -> list[RunGroup]:
@@ -112,7 +118,9 @@ def _summarize_group(group: RunGroup) -> list[str]:
         sentences.append(f"About as fast: {names}.")
     if not group.runs_at_target and any(run.has_target for run in group.completed_runs):
         sentences.append("No run reached the target.")
-    if len(candidates) > 1 and not group.has_winner:
+    if group.has_seeds:
+        sentences.append("This page shows single runs; `geartrain compare` prints the means over seeds.")
+    elif len(candidates) > 1 and not group.has_winner:
         sentences.append("Some of these strategies change learning, so step time does not decide which is best.")
     for run in slower[:1] + slower[1:][-1:]:
         sentences.append(_describe_slowdown(fastest, run))

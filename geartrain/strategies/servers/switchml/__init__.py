@@ -26,7 +26,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Annotated
 
 import torch
@@ -36,6 +35,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.grad_reduce import FunctionGradReducer
+from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.cluster.spec import Matrix
 from geartrain.perf.memory import GradientStorage
 from geartrain.strategies.data_parallel.synchronous import Synchronous
@@ -50,9 +50,11 @@ from geartrain.strategies.servers.switchml.protocol.transport import (
     serve,
 )
 from geartrain.training.authoring import (
+    BucketExchange,
     Context,
     Count,
     Equivalence,
+    GradientSyncHooks,
     Positive,
     Range,
     Requirements,
@@ -67,9 +69,8 @@ from geartrain.training.authoring import (
     TaskWorker,
     TrainingLoop,
     Worker,
-    bucketed_hooks,
 )
-from geartrain.training.core.buckets import BucketLayout
+from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
 
 PAPER_PAYLOAD = 1024
@@ -166,8 +167,9 @@ class SwitchML(Strategy):
         return TaskWorker(ctx, task, self.attach) if ctx.role == "worker" else _SwitchService(self, ctx)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        make = partial(SwitchExchange, self, ctx)
-        return bucketed_hooks(ctx, loop, make, bucket_size=self.bucket_size, overlap=self.overlap)
+        layouts = bucket_layouts(trainable_parameters(loop.model), self.bucket_size)
+        exchange = SwitchExchange(self, ctx, layouts) if ctx.num_workers > 1 else BucketExchange()
+        return _SwitchHooks(loop, layouts, exchange, ctx.workers, overlap=self.overlap)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -280,6 +282,20 @@ def _mtu(place: Placement) -> int | None:
     """Return the MTU of the links to the switch in bytes, or None if the topology has no switch."""
     topology = place.cluster.topology
     return None if isinstance(topology, Matrix) else topology.link.mtu or _DEFAULT_MTU
+
+
+class _SwitchHooks(GradientSyncHooks):
+    """Finds unused parameters explicitly, because integers cannot carry the negative zeros that mark them."""
+
+    def after_backward(self) -> None:
+        used = [parameter.grad is not None for parameter in self._parameters]
+        super().after_backward()
+        with uncharged():
+            nonzero = [p.grad.any() for p in self._parameters if p.grad is not None and p.numel() and not p.is_meta]
+            # All workers hold the same sums, so they agree on whether the extra all-reduce is needed.
+            may_be_unused = bool(nonzero) and not torch.stack(nonzero).all()
+        if may_be_unused:
+            self._clear_unused_grads(used)
 
 
 class SwitchExchange(FunctionGradReducer):
