@@ -36,6 +36,8 @@ FLAGS = {
         "--charge-evaluation",
         "--checkpoint-every",
         "--keep-models",
+        "--lr-scales",
+        "--seeds",
         "--cluster",
         "--compute",
         "--engine",

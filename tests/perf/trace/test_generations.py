@@ -40,7 +40,7 @@ def test_steps_count_once_and_workers_keep_their_ranks():
 
 def test_gap_between_generations_is_lost_work_and_restart():
     whole = merged_record()
-    gaps = [(one.begin, one.end, one.what) for one in whole.logs[0].blocked]
+    gaps = [(one.begin, one.end, one.reason) for one in whole.logs[0].blocked]
     assert gaps == [(2.0, 4.5, LOST_WORK), (4.5, 6.0, RESTART)]
     assert whole.logs[1].blocked[-1].reason == NODE_ABSENT and whole.logs[1].end == 8.0
     total = break_down_run(whole).ranks[0].total
