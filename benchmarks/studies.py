@@ -16,7 +16,7 @@ from geartrain.analysis.planner import lemmas
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
 from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.studies import convolution_choice, interconnects, llm_scaling, measured_devices, servers
-from geartrain.analysis.studies.sharded import SIZES, ShardedLayout, TrainingHardware, sharded_step
+from geartrain.analysis.studies.llm_scaling import predict_step
 from geartrain.analysis.validation.published import PublishedFigure, load_figures
 from geartrain.analysis.validation.quantities import bus_bandwidth
 
@@ -62,20 +62,15 @@ def devices(counts: Sequence[int]) -> ChartAxis:
 # hw-scaling
 
 
-def _relative(one: TrainingHardware, **layout: object) -> Points:
+def _relative(dp_shard: int = 0) -> Points:
     """Return per-device throughput relative to full sharding on 128 devices."""
-
-    def time(ranks: int, **changed: object) -> float:
-        return sharded_step(SIZES["7b"], one, ShardedLayout(ranks=ranks, **changed), batch=2 * ranks).time  # type: ignore[arg-type]
-
-    return [(ranks, time(128) / time(ranks, **layout)) for ranks in RANKS]
+    return [(n, predict_step(128).step_time / predict_step(n, dp_shard=dp_shard).step_time) for n in RANKS]
 
 
 def weak_scaling() -> str:
-    h100 = llm_scaling.fitted_hardware("h100")
     lines = [
-        ("sharded over all", _relative(h100)),
-        ("sharded within nodes, copies between them", _relative(h100, shards="node")),
+        ("sharded over all", _relative()),
+        ("sharded within nodes, copies between them", _relative(dp_shard=8)),
         ("published: 37.22 % less on 2,048 than on 128", [(128.0, 1.0), (2048.0, 1 - 0.3722)]),
     ]
     return render_plot("7B on H100, weak scaling", lines, devices(RANKS), "throughput per device, 128 = 1", read=[2])
@@ -92,18 +87,15 @@ def tensor_degrees() -> str:
 def generations() -> str:
     lines = []
     for name in ("v100", "a100", "h100"):
-        one = llm_scaling.fitted_hardware(name)
-        steps = [(n, sharded_step(SIZES["7b"], one, ShardedLayout(ranks=n), batch=2 * n)) for n in RANKS]
-        lines.append((name.upper(), [(n, 100 * step.mfu) for n, step in steps]))
+        lines.append((name.upper(), [(n, 100 * (predict_step(n, name).mfu or 0.0)) for n in RANKS]))
     return render_plot("7B sharded over all, three generations", lines, devices(RANKS), "MFU (%)", log=False)
 
 
 def exposed_by_size() -> str:
-    one = llm_scaling.fitted_hardware("h100")
     lines = []
-    for name, model in SIZES.items():
-        steps = [(n, sharded_step(model, one, ShardedLayout(ranks=n), batch=2 * n)) for n in RANKS]
-        lines.append((name.upper(), [(n, 100 * step.exposed / step.time) for n, step in steps]))
+    for name in ("7b", "13b", "70b"):
+        steps = [(n, predict_step(n, size=name)) for n in RANKS]
+        lines.append((name.upper(), [(n, 100 * step.exposed_communication / step.step_time) for n, step in steps]))
     return render_plot(
         "Sizes of models on H100, sharded over all", lines, devices(RANKS), "exposed (% of the step)", log=False
     )

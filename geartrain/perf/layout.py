@@ -72,13 +72,9 @@ class Overlap:
 
     Attributes:
         prefetch: Number of blocks whose parameters are all-gathered ahead.
-        bucket_size: Bytes at which a bucket of replicated gradients is closed. None means a single bucket.
-        reduce_in_backward: Whether unsharded gradients are reduced during backward, rather than after it.
     """
 
     prefetch: int = 1
-    bucket_size: int | None = 25 * 2**20
-    reduce_in_backward: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +92,7 @@ class ParallelLayout:
         schedule: Pipeline schedule.
         num_microbatches: Micro-batches per step; gradient accumulation steps if there is one stage.
         precision: Communication dtypes.
-        overlap: Prefetching and bucketing.
+        overlap: Prefetching.
         rank_order: Rank at each mesh position, in row-major order. None is the identity.
 
     Raises:

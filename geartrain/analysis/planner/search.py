@@ -4,9 +4,9 @@
                  checkpointing; later reduced to the smallest near-best one for the winning strategy
     workers      all, or as many as reach the minimum efficiency (starting from lemma 1), or fewer if as fast
     strategies   those equivalent to synchronous training, tuned one option at a time at each shortlisted batch size;
-                 server counts are tried around that of lemma 2
+                 server counts are tried around that of lemma 2, and `parallel` starts from the best of all meshes
     ranking      seconds per sample, times the relative step count if measured; strategies that change
-                 convergence are also evaluated with all workers
+                 convergence are also evaluated with all workers, and across sharded replicas if they do not fit
 
 Source: the planning procedure of Zou and others, 2017, arXiv 1709.06622. The search over strategies is ours.
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from geartrain.analysis.planner import confirm, explain, lemmas, notes, out_of_memory, search_space
+from geartrain.analysis.planner import confirm, explain, layouts, lemmas, notes, out_of_memory, search_space
 from geartrain.analysis.planner.batch_size import (
     NEAR_BEST_FRACTION,
     BatchPlan,
@@ -92,11 +92,24 @@ def _search_at(predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int
     """Search all strategies at the given (batch size, checkpointing) pairs."""
     candidates = []
     for start in search_space.starting_strategies(ranks, predict.request.workload):
-        trials = (_tune_options(predict, start, ranks, *config) for config in batch_configs)
+        trials = (_tune_best_layout(predict, start, ranks, *config) for config in batch_configs)
         feasible = [candidate for candidate in trials if candidate is not None]
         if feasible:
             candidates.append(min(feasible, key=lambda candidate: candidate.score))
-    return sorted(candidates, key=lambda candidate: candidate.score)
+    return sorted(layouts.without_repeated_layouts(candidates), key=lambda candidate: candidate.score)
+
+
+def _tune_best_layout(
+    predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
+) -> Candidate | None:
+    """Tune the best of a strategy's starting layouts, or the first if none fits as it is."""
+    request = predict.request
+    starts = layouts.starting_layouts(start, request.workload, ranks, batch, request.cluster.nodes[0].devices_per_node)
+    trials = {
+        strategy: trial for strategy in starts if (trial := _evaluate(predict, strategy, ranks, batch, checkpointing))
+    }
+    starts = sorted(trials, key=lambda strategy: trials[strategy].score) or starts
+    return _tune_options(predict, starts[0], ranks, batch, checkpointing) if starts else None
 
 
 def _with_smaller_batch(predict: Predictor, candidates: list[Candidate], tried: Sequence[BatchPlan]) -> list[Candidate]:
@@ -241,16 +254,23 @@ def _inexact_candidates(predict: Predictor, best: Candidate) -> list[Candidate]:
         if not parse(text).has_analytical_model:
             predict.reject(text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that")
             del texts[text]
-    candidates = (
-        _evaluate(predict, parse(text), best.ranks, best.batch, best.checkpointing, factors.get(text, 1.0))
-        for text in texts
-    )
+    candidates = (_evaluate_inexact(predict, parse(text), best, factors.get(text, 1.0)) for text in texts)
     min_efficiency = predict.request.min_efficiency
     return [
         candidate
         for candidate in candidates
         if candidate is not None and (not min_efficiency or candidate.analytical.efficiency >= min_efficiency)
     ]
+
+
+def _evaluate_inexact(predict: Predictor, strategy: Strategy, best: Candidate, factor: float) -> Candidate | None:
+    """Evaluate a strategy at the size of `best`. If it does not fit, use the smallest sharded replicas that do."""
+    size = best.ranks, best.batch, best.checkpointing
+    candidate = _evaluate(predict, strategy, *size, factor)
+    if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
+        return candidate
+    sharded = layouts.over_shards(strategy, best.ranks, predict.request.cluster.nodes[0].devices_per_node)
+    return next(filter(None, (_evaluate(predict, variant, *size) for variant in sharded)), None)
 
 
 def _split_faster_slower(unknown: Sequence[Candidate], best: Candidate) -> tuple[list[Candidate], list[Candidate]]:

@@ -13,8 +13,8 @@ from typing import Any
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.stages import as_block_chain
-from geartrain.perf.workload.tp_sharding import shardable_sequence_blocks
 from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parse import build_strategy
@@ -29,16 +29,21 @@ _INCOMPARABLE_REASONS: Mapping[str, str] = {
 
 _STARTING_POINTS: Mapping[str, Sequence[str]] = {
     "spp": ("spp:pp=2,schedule=1f1b",),
-    "fsdp": ("fsdp", "fsdp:dp_shard=2", "fsdp:tp=2"),
-    "pipeline": ("pipeline", "pipeline:tp=2"),
+    "fsdp": ("fsdp", "fsdp:dp_shard=2"),
+    "hsdp": (),
+    "zero3": (),
+    "megatron": (),
 }
 """Non-default starting points of the search, each a separate row of the plan.
 
-Hybrid sharding and combined parallelism are thus listed next to the strategies they are built from.
+The rows of `fsdp` cover `hsdp` and `zero3`. The row of `parallel` covers combined kinds of parallelism.
 """
 
-_SEQUENCE_PARALLEL_STARTS = {"tensor_parallel": ("tensor_parallel:sequence_parallel=true",)}
-"""Starting points for transformers: sequence parallelism sends the same bytes and uses less memory."""
+_SEQUENCE_PARALLEL_STARTS = {
+    "tensor_parallel": ("tensor_parallel:sequence_parallel=true",),
+    "megatron": ("megatron:framework=eager",),
+}
+"""Starting points for transformers: all rows assume the same eager kernels, so that only their layouts differ."""
 
 _LAYOUT_OPTIONS = ("dp_shard", "fsdp", "partition", "tp")
 """Options that are tuned only if the starting point sets them."""
@@ -52,7 +57,7 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
     if ranks == 1:
         yield parse("single")
         return
-    sequence = any(shardable_sequence_blocks(workload.sequence_blocks, workload.tp_pairs, size) for size in (2, 4, 8))
+    sequence = bool(workload.sequence_blocks and workload.tp_pairs)
     start_specs = {**_STARTING_POINTS, **(_SEQUENCE_PARALLEL_STARTS if sequence else {})}
     for name in exact_strategies():
         if name == "single" or ranks > _MAX_RANKS.get(name, ranks):
@@ -69,7 +74,7 @@ def supports_world_size(strategy: Strategy, ranks: int) -> bool:
 
     It is not if its groups do not fit, or if it explicitly shards over all ranks, which duplicates the default.
     """
-    if format_options(strategy).get("dp_shard") == str(ranks):
+    if format_options(strategy).get("dp_shard") == str(ranks) and not isinstance(strategy, Parallel):
         return False
     try:
         strategy.roles(ranks)
@@ -82,6 +87,8 @@ def searchable_options(start: Strategy) -> Iterator[tuple[str, Sequence[str]]]:
     """Yield (option, values to try) for a search that begins at `start`."""
     current, defaults = format_options(start), format_options(type(start)())
     for option, values in start.search_space.items():
+        if isinstance(start, Parallel) and (option == "schedule") != (start.pp > 1):
+            continue  # A pipeline keeps its parameters and gradients unsharded, and nothing else has a schedule.
         if start.name == "tensor_parallel" or option not in _LAYOUT_OPTIONS or current[option] != defaults[option]:
             yield option, values
 
@@ -116,8 +123,10 @@ def option_variants(strategy: Strategy, option: str, values: Sequence[str]) -> I
 def accumulation_steps(strategy: Strategy) -> int:
     """Return the number of gradient accumulation steps, or 0 if the strategy has no such option.
 
-    Pipelines return 0: their `num_microbatches` fills the schedule and is searched like any other option.
+    Pipeline presets return 0: their `num_microbatches` fills the schedule and is searched like any other option.
     """
+    if isinstance(strategy, Parallel):
+        return strategy.num_microbatches or 1
     return 0 if hasattr(strategy, "pp") else getattr(strategy, "num_microbatches", 0)
 
 
@@ -127,7 +136,7 @@ def with_more_microbatches(strategy: Strategy, ranks: int, batch: int, factor: f
     Returns None if the strategy has no gradient accumulation, if accumulation would change its results, or if the local
     batch is too small.
     """
-    current = accumulation_steps(strategy) if strategy.effect == "exact" else 0
+    current = accumulation_steps(strategy) if strategy.effect == "exact" or isinstance(strategy, Parallel) else 0
     _, num_shards = strategy.data_shard(0, ranks)
     local_batch = batch // num_shards
     if not current or current == local_batch or not 1 < factor <= local_batch / current:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH
@@ -11,7 +11,7 @@ from geartrain.perf.compute.offload import host_share
 from geartrain.perf.step_cost import Cost
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class RankMemory:
     """Peak memory of one rank, in bytes.
 
@@ -66,14 +66,13 @@ def _build_rank_memory(
     limit = None if placement.node(rank) == SWITCH else placement.device(rank).memory
     total = sum(kinds.values())
     host_limit = host_share(placement, rank).memory if host else None
-    usage = RankMemory(
+    return RankMemory(
         rank=rank,
         role=placement.role(rank),
         kinds=kinds,
         total=total,
         limit=limit,
-        fits=True,
+        fits=(limit is None or total <= limit) and (not host or host_limit is None or sum(host.values()) <= host_limit),
         host=host or {},
         host_limit=host_limit,
     )
-    return usage if usage.shortage is None else replace(usage, fits=False)

@@ -2,108 +2,103 @@
 
     fitted     matmul efficiency, from the MFU at the best TP degree on 256 devices: 40.77 % for H100,
                59.67 % for A100
-    predicted  everything else, on the presets dgx-v100, dgx-a100 and dgx-h100, with the standard collective model
+    predicted  everything else, on the presets dgx-v100, dgx-a100 and dgx-h100, by `geartrain predict`
 
-One preset constant is fitted to this paper's runs: the overhead per ring step (see dgx-h100).
+One preset constant was fitted to this paper's runs with a simpler formula: the overhead per ring step.
 
 Source of the figures: Fernandez and others, 2024, arXiv 2411.13055.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Mapping
 from functools import lru_cache
+from itertools import product
 
-from geartrain.analysis.studies.sharded import (
-    SIZES,
-    DecoderShape,
-    ShardedLayout,
-    ShardedStep,
-    TrainingHardware,
-    layer_times,
-    sharded_step,
-)
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import UnknownNameError
+from geartrain.models import get_workload
 from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute import Roofline
+from geartrain.perf.workload.spec import Workload
+from geartrain.strategies.model_parallel.parallel import Parallel
 
-_PRESETS: Mapping[str, str] = {"v100": "dgx-v100", "a100": "dgx-a100", "h100": "dgx-h100"}
-_SEQUENCES_PER_DEVICE = 2  # for weak scaling of the 7B model
+MATMUL_EFFICIENCY: Mapping[str, float] = {"v100": 0.717, "a100": 0.717, "h100": 0.5226}
+"""The fitted fraction of peak FLOP/s of each GPU generation. V100 has no known MFU and uses A100's."""
+
+_SEQ_LEN = 4096
+_SEQUENCES_PER_DEVICE = 2  # for weak scaling
 _DEGREES = (1, 2, 4, 8)
-_FITTED_RANKS = 256
-_FITTED_MFU = {"a100": 0.5967, "h100": 0.4077}
+_MAX_EXPOSED = 0.05
+"""Communication counts as hidden below this fraction of a step, since the first all-gather never overlaps; chosen."""
 
 
-@lru_cache
-def fitted_hardware(name: str) -> TrainingHardware:
-    """Return a GPU generation with its fitted efficiency. V100 has no known MFU and uses A100's."""
-    if name not in _PRESETS:
-        raise UnknownNameError("generation", name, _PRESETS)
-    hardware = TrainingHardware(cluster=load_cluster(_PRESETS[name]))
-    if name not in _FITTED_MFU:
-        return replace(hardware, efficiency=fitted_hardware("a100").efficiency)
-    mfu = _FITTED_MFU[name]
-    return replace(
-        hardware, efficiency=_bisect(lambda e: _best_tp_step(replace(hardware, efficiency=e)).mfu - mfu, 0.05, 1.0)
+@lru_cache(maxsize=128)
+def predict_step(
+    ranks: int,
+    devices: str = "h100",
+    *,
+    size: str = "7b",
+    tp: int = 1,
+    pp: int = 1,
+    dp_shard: int = 0,
+    batch: int | None = None,
+    efficiency_of: str | None = None,
+) -> Prediction:
+    """Predict a step of Llama 2 in 16 bits with FSDP, without resharding after forward.
+
+    Args:
+        batch: Global batch size; by default two sequences per device.
+        efficiency_of: Another GPU generation whose matmul efficiency to use.
+    """
+    for generation in (devices, efficiency_of or devices):
+        if generation not in MATMUL_EFFICIENCY:
+            raise UnknownNameError("generation", generation, MATMUL_EFFICIENCY)
+    spec = RunSpec(
+        workload=_llama(size, "fp16" if devices == "v100" else "bf16"),
+        cluster=load_cluster(f"dgx-{devices}"),
+        strategy=Parallel(
+            dp_shard=dp_shard,
+            tp=tp,
+            pp=pp,
+            sequence_parallel=tp > 1,
+            vocab_parallel=tp > 1,
+            reshard_after_forward=False,
+        ),
+        ranks=ranks,
+        batch=batch or _SEQUENCES_PER_DEVICE * ranks,
+        compute_model=Roofline(MATMUL_EFFICIENCY[efficiency_of or devices]),
     )
+    return predict(spec)
 
 
-def _bisect(fn: Callable[[float], float], low: float, high: float) -> float:
-    """Return the root of an increasing function between `low` and `high`."""
-    for _ in range(50):
-        middle = (low + high) / 2
-        low, high = (middle, high) if fn(middle) < 0 else (low, middle)
-    return (low + high) / 2
+def _llama(size: str, dtype: str = "bf16") -> Workload:
+    return get_workload(f"llama2-{size}:dtype={dtype},attention=fused")
 
 
-def _best_tp_step(devices: TrainingHardware, ranks: int = _FITTED_RANKS) -> ShardedStep:
-    """Return the step at the fastest tensor-parallel degree."""
-    return max((_weak_scaling_step(devices, ranks, tp=tp) for tp in _DEGREES), key=lambda step: step.mfu)
+def flop_per_token(*, size: str = "7b") -> float:
+    """Return the traced forward and backward FLOPs per token."""
+    return _llama(size).model_flop / _SEQ_LEN
 
 
-def _weak_scaling_step(
-    devices: TrainingHardware, ranks: int, model: DecoderShape = SIZES["7b"], tp: int = 1
-) -> ShardedStep:
-    layout = ShardedLayout(ranks=ranks, tensor=tp)
-    return sharded_step(model, devices, layout, batch=_SEQUENCES_PER_DEVICE * ranks)
-
-
-# Quantities
-
-
-def flop_per_token(*, size: str = "7b", seq_len: int = 4096) -> float:
-    """Return the forward and backward FLOPs per token."""
-    return SIZES[size].flop_per_token(seq_len)
-
-
-def token_rate(*, mfu: float, devices: str, size: str = "7b", seq_len: int = 4096) -> float:
+def token_rate(*, mfu: float, devices: str, size: str = "7b") -> float:
     """Return the tokens per second of one device at the given MFU."""
-    return (
-        mfu
-        * TrainingHardware(cluster=load_cluster(_PRESETS[devices])).peak
-        / flop_per_token(size=size, seq_len=seq_len)
-    )
+    return mfu * load_cluster(f"dgx-{devices}").nodes[0].device.flops_of("fp16") / flop_per_token(size=size)
 
 
 def best_mfu(*, devices: str, ranks: int = 256, efficiency_of: str | None = None) -> float:
-    """Return the MFU of the 7B model at the best TP degree, with two sequences per device.
-
-    Args:
-        efficiency_of: Another GPU generation whose matmul efficiency to use.
-    """
-    hardware = fitted_hardware(devices)
-    if efficiency_of is not None:
-        hardware = replace(hardware, efficiency=fitted_hardware(efficiency_of).efficiency)
-    return _best_tp_step(hardware, ranks).mfu
+    """Return the MFU of the 7B model at the best TP degree; see `predict_step`."""
+    return max(predict_step(ranks, devices, tp=tp, efficiency_of=efficiency_of).mfu or 0.0 for tp in _DEGREES)
 
 
 def max_ranks_with_hidden_gathers(*, devices: str = "h100", size: str = "7b") -> float:
-    """Return the largest power-of-two world size, up to 4,096, at which forward hides the all-gathers."""
-    hardware, ranks = fitted_hardware(devices), 8
+    """Return the largest power-of-two world size, up to 4,096, at which compute hides communication."""
+    ranks = 8
     while ranks < 4096:
-        layout = ShardedLayout(ranks=2 * ranks)
-        times = layer_times(SIZES[size], hardware, layout, batch=2 * ranks * _SEQUENCES_PER_DEVICE, seq_len=4096)
-        if times.gather > times.forward * (1 + 1e-9):
+        step = predict_step(2 * ranks, devices, size=size)
+        if step.exposed_communication > _MAX_EXPOSED * step.step_time:
             break
         ranks *= 2
     return float(ranks)
@@ -111,8 +106,7 @@ def max_ranks_with_hidden_gathers(*, devices: str = "h100", size: str = "7b") ->
 
 def throughput_change(*, ranks: int, base: int, devices: str = "h100") -> float:
     """Return the relative change in per-device throughput from `base` to `ranks` (7B, fully sharded)."""
-    hardware = fitted_hardware(devices)
-    return _weak_scaling_step(hardware, base).time / _weak_scaling_step(hardware, ranks).time - 1
+    return predict_step(base, devices).step_time / predict_step(ranks, devices).step_time - 1
 
 
 def throughput_gain(*, ranks: int, base: int, devices: str = "h100") -> float:
@@ -132,13 +126,10 @@ def tokens_per_joule(*, ranks: int, base: int, devices: str = "h100") -> float:
 
 def tp_speedup(*, tp: int, ranks: int, over: int = 1, devices: str = "h100") -> float:
     """Return the 7B model's speedup at TP degree `tp` over degree `over`, at equal ranks and batch."""
-    hardware = fitted_hardware(devices)
-    return _weak_scaling_step(hardware, ranks, tp=over).time / _weak_scaling_step(hardware, ranks, tp=tp).time
+    return predict_step(ranks, devices, tp=over).step_time / predict_step(ranks, devices, tp=tp).step_time
 
 
 def strong_mfu(*, ranks: int, batch: int = 32, devices: str = "h100", size: str = "7b") -> float:
     """Return the MFU of the best layout for a fixed global batch of `batch` sequences."""
-    hardware, model = fitted_hardware(devices), SIZES[size]
-    degrees = [(t, p) for t in _DEGREES for p in _DEGREES if t * p <= ranks and ranks // (t * p) <= batch]
-    layouts = [ShardedLayout(ranks=ranks, tensor=t, pipeline=p) for t, p in degrees]
-    return max(sharded_step(model, hardware, layout, batch=batch).mfu for layout in layouts)
+    degrees = [(tp, pp) for tp, pp in product(_DEGREES, repeat=2) if 1 <= ranks // (tp * pp) <= batch]
+    return max(predict_step(ranks, devices, size=size, tp=tp, pp=pp, batch=batch).mfu or 0.0 for tp, pp in degrees)

@@ -120,6 +120,7 @@ class BlockDataflow(DispatchMode):
         self._replicated = {storage_key(buffer) for buffer in model.buffers()}
         self._lifetimes: dict[StorageWeakRef, _TensorLifetime] = {}
         self._computing, self._position = False, 0
+        self._reads_activations, self._created = False, set[StorageWeakRef]()
         hooks = list[Any]()
         for name in block_names(model):
             block = model.get_submodule(name)
@@ -138,11 +139,17 @@ class BlockDataflow(DispatchMode):
         else:
             self.order.append(name)
         self._position = len(self.order) - 1
+        self._reads_activations, self._created = False, set()
         is_activation = any(storage_key(tensor) in self._lifetimes for tensor in tensors_in((args, kwargs)))
         self._computing = is_activation or any(True for _ in module.parameters())
 
     def _leave(self, name: str, module: nn.Module, args: Any, output: Any) -> None:
         self.outputs[name] = output
+        if not self._reads_activations and not any(True for _ in module.parameters()):
+            # A rotary embedding takes the hidden state only for its dtype, so every device can compute it.
+            for key in self._created & self._lifetimes.keys():
+                del self._lifetimes[key]
+                self._replicated.add(key)
         self._computing, self._position = False, len(self.order)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -151,9 +158,10 @@ class BlockDataflow(DispatchMode):
             key = storage_key(tensor)
             if key in self._lifetimes:
                 self._lifetimes[key].last_consumer = position
+                self._reads_activations |= key not in self._created
                 is_activation = True
             elif key in self._parameters:
-                is_activation = True
+                is_activation = self._reads_activations = True
             else:
                 self._replicated.add(key)  # a tensor that already existed is part of the batch
         result = func(*args, **(kwargs or {}))
@@ -163,6 +171,7 @@ class BlockDataflow(DispatchMode):
                 continue
             if is_activation:
                 self._lifetimes[key] = _TensorLifetime(tensor, position, position)
+                self._created.add(key)
             else:
                 self._replicated.add(key)
         return result

@@ -213,7 +213,8 @@ class Placement:
     @cached_property
     def link_table(self) -> NDArray[np.float64]:
         """The capacity, latency and message overhead of each link as three rows, with zeros at index -1."""
-        return np.array([*((link.capacity, link.latency, link.message_overhead) for link in self.links), (0, 0, 0)]).T
+        columns = [link.capacity for link in self.links], [link.latency for link in self.links]
+        return np.pad([*columns, [link.message_overhead for link in self.links]], ((0, 0), (0, 1)))
 
     def bandwidth(self, src: int, dst: int) -> float:
         """Return the uncontended payload bytes per second between two ranks; infinite within a device."""
@@ -240,7 +241,7 @@ class Placement:
         part.original_ranks = tuple(range(len(ranks)))
         part._slots, part.nodes = tuple(self._slots[rank] for rank in ranks), tuple(map(self.node, ranks))
         part.links = tuple(
-            replace(link, capacity=link.capacity / users[index]) if users[index] > 1 else link
+            link._replace(capacity=link.capacity / users[index]) if users[index] > 1 else link
             for index, link in enumerate(self.links)
         )
         part._topology = replace(self._topology, links=part.links)

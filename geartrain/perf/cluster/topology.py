@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,8 +24,7 @@ SWITCH = -1
 """Pseudo node index of the central switch (the core, if there are several leaf switches)."""
 
 
-@dataclass(frozen=True, slots=True)
-class Link:
+class Link(NamedTuple):
     """A directed link, with its capacity in payload bytes per second and one-way latency in seconds.
 
     `message_overhead` is the overhead of a message for the attached device or node, in seconds.

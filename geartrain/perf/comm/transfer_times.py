@@ -310,35 +310,16 @@ def concurrent_collectives_time(
     collectives = [
         place_collective(placement, kind, tuple(ranks), nbytes, element_size=element_size) for ranks in groups
     ]
+    return shared_links_time(placement, collectives)
+
+
+def shared_links_time(placement: Placement, collectives: Sequence[PlacedCollective]) -> float:
+    """Return the seconds until placed collectives that start together have all finished."""
     loads: dict[int, int] = defaultdict(int)
     for collective in collectives:
         for link, load in collective.loads.items():
             loads[link] += load
     return max((collective.fixed for collective in collectives), default=0.0) + _busiest_link_seconds(placement, loads)
-
-
-def concurrent_collectives_cost(
-    placement: Placement, kind: str, nbytes: Sequence[int], groups: Sequence[Sequence[int]], element_size: int = 1
-) -> tuple[float, Sequence[Traffic]]:
-    """Return the seconds and per-rank traffic of a collective that several groups run concurrently.
-
-    Args:
-        nbytes: Size of each group's collective; see `geartrain.perf.comm.collectives`.
-        groups: Ranks of each group. All groups have the same size.
-    """
-    cache_key = ("native groups", kind, tuple(nbytes), element_size, len(groups[0]), groups[0][0], groups[0][-1])
-    if cache_key not in placement.cache:
-        sent, seconds = [Traffic()] * placement.num_ranks, 0.0
-        for group_bytes, group in zip(nbytes, groups, strict=True):
-            uncontended, traffic = native_collective_cost(placement, kind, group_bytes, element_size, tuple(group))
-            seconds = max(seconds, uncontended)
-            for rank, rank_traffic in zip(group, traffic, strict=True):
-                sent[rank] = rank_traffic
-        if len(groups) > 1:
-            seconds = concurrent_collectives_time(placement, kind, max(nbytes), groups, element_size)
-        placement.cache[cache_key] = seconds, tuple(sent)
-    cost: tuple[float, Sequence[Traffic]] = placement.cache[cache_key]
-    return cost
 
 
 def fixed_seconds(placement: Placement, kind: str, num_ranks: int, nbytes: int, planned: float, busy: float) -> float:

@@ -246,6 +246,7 @@ class _PassBuilder:
             local.before = [counts, self._collective("all_to_all", axes, sample_numel(matmuls[0].shapes[0]))]
         if last:
             local.after = [self._collective("all_to_all", axes, sample_numel(matmuls[-1].shapes[-1]))]
+            local.saved += local.after[0].nbytes  # the returned rows, for the gradient of the routing weights
         local.backward = [*local.after, *local.before[1:]]
 
 

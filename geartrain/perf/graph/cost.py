@@ -90,6 +90,8 @@ def _time_breakdown(stages: Sequence[tuple[StepGraph, DeviceTimer]], network: Me
 
 def _device_timers(placement: Placement, compute_model: ComputeModel) -> list[DeviceTimer]:
     """Return the timer of each worker. Workers with the same device and speed share one."""
+    if len(placement.cluster.nodes) == 1 and not placement.cluster.overrides.nodes:
+        return [DeviceTimer(placement, 0, compute_model)] * placement.num_workers
     keys = [(id(placement.device(rank)), placement.speed(rank)) for rank in range(placement.num_workers)]
     timers = {key: DeviceTimer(placement, keys.index(key), compute_model) for key in set(keys)}
     return [timers[key] for key in keys]

@@ -235,15 +235,11 @@ class FullyShardState(ModelState):
             out.free(("parameters", unit))
         if ("accumulated", unit) in out.live:
             self._move(numel * (self._param_size + 2 * self._reduce_size), "add", len(unit.trainable))
-        if not self._is_deferred(unit) and (last or unit.plan.grad_shard):
+        if not self._pipelined and (last or unit.plan.grad_shard):
             self._reduce(unit, last)
         else:
             out.free(("new", unit), *(parameter.name for parameter in unit.trainable))
             out.hold(("accumulated", unit), "gradients", numel * self._reduce_size)
-
-    def _is_deferred(self, unit: ParameterUnit) -> bool:
-        """Return whether a unit's gradients are reduced only after all backward passes."""
-        return self._pipelined or not (unit.plan.grad_shard or self._layout.overlap.reduce_in_backward)
 
     def _reduce(self, unit: ParameterUnit, last: bool) -> None:
         out, plan, size = self._out, unit.plan, self._reduce_size
@@ -279,7 +275,7 @@ class FullyShardState(ModelState):
 
     def end_step(self) -> None:
         out = self._out
-        for unit in filter(self._is_deferred, self._units):
+        for unit in self._units if self._pipelined else ():
             out.free(("parameters", unit))
             self._reduce(unit, last=True)
         self._wait_for_reduce_scatter()

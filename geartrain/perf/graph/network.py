@@ -15,7 +15,12 @@ from numpy.typing import NDArray
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Switched, TwoLevel
-from geartrain.perf.comm.transfer_times import native_collective_cost, place_collective, transfer_time
+from geartrain.perf.comm.transfer_times import (
+    native_collective_cost,
+    place_collective,
+    shared_links_time,
+    transfer_time,
+)
 from geartrain.perf.graph.nodes import MeshCollective, StageSend
 from geartrain.perf.layout import Axes, ParallelLayout, without
 
@@ -73,11 +78,7 @@ class MeshNetwork:
             seconds, sent = native_collective_cost(placement, kind, nbytes, element_size, groups[0])
             return seconds, np.array([(traffic.nbytes, traffic.messages) for traffic in sent], dtype=float)
         placed = [place_collective(placement, kind, group, nbytes, element_size=element_size) for group in groups]
-        loads = Counter[int]()
-        for collective in placed:
-            loads.update(collective.loads)
-        busy = max((load / placement.links[link].capacity for link, load in loads.items()), default=0.0)
-        return max(item.fixed for item in placed) + busy, np.array([item.sent for item in placed], dtype=float)
+        return shared_links_time(placement, placed), np.array([item.sent for item in placed], dtype=float)
 
     @cached_property
     def _nodes(self) -> _Ranks:

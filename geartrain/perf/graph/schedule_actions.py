@@ -10,14 +10,12 @@ Source: Qi et al.: Zero Bubble Pipeline Parallelism (2023, arXiv 2401.10241, sch
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.graph.schedules import gpipe, interleaved, one_f_one_b
+from geartrain.perf.layout import PipelineScheduleName
 
-PipelineScheduleName = Literal["gpipe", "1f1b", "interleaved", "zero_bubble"]
 ActionKind = Literal["F", "B", "I", "W"]
 
 
@@ -27,27 +25,6 @@ class PipelineAction(NamedTuple):
     kind: ActionKind
     chunk: int
     microbatch: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class PipelineLayout:
-    """Partitioning, parallel degrees and schedule of pipeline-parallel training.
-
-    Attributes:
-        blocks_per_chunk: Number of blocks in each model chunk. Chunk p runs on stage `p % pp`.
-        pp: Number of pipeline stages.
-        tp: Tensor-parallel degree within a stage.
-        num_microbatches: Micro-batches per step.
-        schedule: Name of the pipeline schedule.
-        fsdp: Whether a stage's DP replicas shard its parameters, gradients and optimizer state between steps.
-    """
-
-    blocks_per_chunk: tuple[int, ...]
-    pp: int
-    num_microbatches: int
-    schedule: PipelineScheduleName
-    tp: int = 1
-    fsdp: bool = False
 
 
 def actions_by_stage(
@@ -88,16 +65,6 @@ def prefetches_receives(schedule: PipelineScheduleName) -> bool:
     return schedule in ("interleaved", "zero_bubble")
 
 
-def remote_dependencies(action: PipelineAction, num_chunks: int, split_backward: bool) -> tuple[PipelineAction, ...]:
-    """Return the actions on other stages that must complete before `action`."""
-    kind, chunk, microbatch = action
-    if kind == "F":
-        return (PipelineAction("F", chunk - 1, microbatch),) if chunk else ()
-    if kind == "W" or chunk == num_chunks - 1:
-        return ()
-    return (PipelineAction("I" if split_backward else "B", chunk + 1, microbatch),)
-
-
 def choose_num_microbatches(schedule: PipelineScheduleName, stages: int, samples: Sequence[int], max_count: int) -> int:
     """Return the largest count up to `max_count` that suits the schedule and divides all `samples`.
 
@@ -116,8 +83,3 @@ def choose_num_microbatches(schedule: PipelineScheduleName, stages: int, samples
         f"pipelines have {' and '.join(map(str, sorted(set(samples))))} sample(s).\n"
         "  give another batch, more num_microbatches, fewer stages, or schedule=gpipe"
     )
-
-
-def grad_accumulation_cost(dtype: str, numel: int, tensors: int, element_size: int) -> OpCost:
-    """Return the cost of adding one micro-batch's gradients to the accumulated ones."""
-    return OpCost("add", float(numel), 3.0 * numel * element_size, dtype, tensors)

@@ -10,6 +10,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.layout import ActivationCheckpoint
+from geartrain.perf.graph.framework import FrameworkName
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.preset import ParallelPreset
@@ -38,6 +39,7 @@ class Megatron(ParallelPreset):
         sequence_parallel: its `--sequence-parallel`.
         vocab_parallel: shard the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
+        framework: whose kernels and buffers a prediction assumes; "eager" for those that geartrain trains with.
 
     Costs, per worker and block: 10 collectives on the hidden states for each micro-batch, and finally 6 bytes per
     parameter between DP replicas. Memory: 6 + 12 / dp bytes per parameter.
@@ -58,6 +60,7 @@ class Megatron(ParallelPreset):
         year=2021,
         venue="arXiv 2104.04473",
     )
+    search_space = {"tp": ("1", "2", "4", "8"), "microbatch_size": ("2", "4", "8")}
 
     tp: Count = 1
     pp: Count = 1
@@ -67,6 +70,7 @@ class Megatron(ParallelPreset):
     sequence_parallel: bool = True
     vocab_parallel: bool = True
     activation_checkpoint: ActivationCheckpoint = "none"
+    framework: FrameworkName = "megatron"
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {
@@ -75,7 +79,6 @@ class Megatron(ParallelPreset):
             "grad_shard": "off",
             "sequence_parallel": self.sequence_parallel and self.tp > 1,
             "vocab_parallel": self.vocab_parallel and self.tp > 1,
-            "framework": "megatron",
         }
 
     def resolve_options(

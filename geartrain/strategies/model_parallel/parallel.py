@@ -6,16 +6,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from importlib import import_module
-from typing import Any, Literal
+from typing import Any
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.composed_cost import composed_cost
-from geartrain.distributed.parallel.replay import ReplayWorker
+from geartrain.distributed.parallel.replay import ComposedReplayWorker, ReplayWorker
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.graph.cost import layout_cost
+from geartrain.perf.graph.framework import FrameworkName
 from geartrain.perf.graph.partition import balanced_split_points
 from geartrain.perf.graph.schedule_actions import choose_num_microbatches
 from geartrain.perf.layout import (
@@ -113,6 +114,12 @@ class Parallel(Strategy):
     )
     on_resize = "parts"
     attach_unsupported_reason = "it builds and splits the model itself; in your own loop, use PyTorch's `fully_shard`"
+    search_space = {
+        "reshard_after_forward": ("false",),
+        "param_shard": ("off",),
+        "grad_shard": ("off",),
+        "schedule": ("1f1b", "zero_bubble"),
+    }
 
     dp_replicate: int = 0
     dp_shard: int = 1
@@ -138,7 +145,7 @@ class Parallel(Strategy):
     overrides: str | Mapping[str, Any] | None = None
     rank_order: str | Sequence[int] | None = None
     replicate: Strategy | None = None
-    framework: Literal["eager", "megatron"] = "eager"
+    framework: FrameworkName = "eager"
 
     def __post_init__(self) -> None:
         options = vars(self)
@@ -222,8 +229,10 @@ class Parallel(Strategy):
         return (Synchronous if num_workers > 1 else Single)(num_microbatches=layout.num_microbatches)
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        if equivalent := self._unsharded_equivalent(ctx.num_workers):
+        if (self.framework == "eager" or not ctx.meta) and (equivalent := self._unsharded_equivalent(ctx.num_workers)):
             return equivalent.bind(ctx, task)
+        if ctx.meta and self.replicate:
+            return ComposedReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework, self.replicate)
         if ctx.meta:
             return ReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.

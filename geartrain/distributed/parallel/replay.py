@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.parallel.composed_cost import REPLICATE_AXES, shard_workload
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.perf.capture.accounting import OpCostSequence, charge_all
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.framework import select_framework
-from geartrain.perf.graph.local_model import LocalModel
+from geartrain.perf.graph.local_model import LocalModel, divide_workload
 from geartrain.perf.graph.network import stage_groups
 from geartrain.perf.graph.nodes import (
     Allocate,
@@ -32,15 +32,16 @@ from geartrain.perf.graph.nodes import (
 )
 from geartrain.perf.layout import Axes, ParallelLayout
 from geartrain.training.core.context import Context
+from geartrain.training.core.replicas import replica_context
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.task.batch import Batches
+from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
 _DTYPES = {1: torch.uint8, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _GroupKey = tuple[Axes, tuple[int, ...], bool]
 """The axes and stages of a process group, and whether it serves asynchronous collectives."""
-
-_local_model = lru_cache(maxsize=4)(LocalModel)  # shared by the simulated ranks, which are threads
 
 
 class ReplayWorker(Worker):
@@ -58,7 +59,7 @@ class ReplayWorker(Worker):
         self, ctx: Context, task: Task, layout: ParallelLayout, framework: str = "eager", unreduced: Axes = ()
     ) -> None:
         workload = task.workload if isinstance(task, WorkloadTask) else cached_task_workload(task)
-        self.local_model = _local_model(workload, layout, select_framework(framework, workload), unreduced)
+        self.local_model = divide_workload(workload, layout, framework, unreduced)
         self.model, self._ctx, self._stage = nn.Module(), ctx, layout.index(ctx.rank, ("pp",))
         self._pipeline = layout.group(ctx.rank, ("pp",))
         created = [(key, ctx.group(ranks)) for key, ranks in _process_groups(self.local_model)]
@@ -75,7 +76,13 @@ class ReplayWorker(Worker):
         return _buffer(4, 4)
 
     def step(self, batches: Batches) -> StepResult:
-        samples, sends, workers = batches.take().num_samples, list[dist.Work](), self._ctx.workers
+        samples = batches.take().num_samples
+        self.replay(samples)
+        return StepResult(None, samples)
+
+    def replay(self, samples: int) -> None:
+        """Run the graph of one step on a local batch of `samples` samples."""
+        sends, workers = list[dist.Work](), self._ctx.workers
         for node in _program(self.local_model, self._stage, samples):
             if isinstance(node, OpCostSequence):
                 charge_all(node)
@@ -93,7 +100,6 @@ class ReplayWorker(Worker):
         wait_all(sends)
         for stream in self._streams.values():
             stream.wait()
-        return StepResult(None, samples)
 
     def _start(self, node: AsyncCollective) -> None:
         wait_for_input, done = self._events[node.after], self._ctx.queue()
@@ -115,6 +121,29 @@ class ReplayWorker(Worker):
     def close(self) -> None:
         for stream in self._streams.values():
             stream.close()
+
+
+class ComposedReplayWorker(TaskWorker):
+    """Runs the strategy `replicate` on this rank's shards, with the step of its replica as the forward pass."""
+
+    def __init__(self, ctx: Context, task: Task, layout: ParallelLayout, framework: str, replicate: Strategy) -> None:
+        self._replica = ReplayWorker(ctx, task, layout, framework, REPLICATE_AXES)
+        shards = _ShardTask(self._replica, layout.index(ctx.rank, ("pp",)))
+        super().__init__(replica_context(ctx, layout.groups(REPLICATE_AXES)), shards, replicate.attach)
+
+    def close(self) -> None:
+        super().close()
+        self._replica.close()
+
+
+class _ShardTask(WorkloadTask):
+    def __init__(self, replica: ReplayWorker, stage: int) -> None:
+        super().__init__(shard_workload(replica.local_model, stage))
+        self._replica = replica
+
+    def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        self._replica.replay(batch.num_samples)
+        return super().batch_loss(model, batch)
 
 
 @lru_cache(maxsize=128)
