@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from itertools import product
 
+from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ComputeModel, OpCost
@@ -67,6 +68,11 @@ def composed_cost(
     framework: str = "eager",
 ) -> Cost:
     """Return the mean step cost of a layout whose "dp_replicate" axis runs `replicate`; see `layout_cost`."""
+    if not replicate.has_analytical_model:
+        raise StrategyError(
+            f"replicate={replicate} cannot be predicted, because {replicate.name} has no analytical model.\n"
+            "  simulate it with `geartrain compare`"
+        )
     inner = layout_cost(workload, layout, placement, batch, compute_model, framework, REPLICATE_AXES)
     model = divide_workload(workload, layout, framework, REPLICATE_AXES)
     sent, outers, all_groups = list(inner.sent), list[Cost](), layout.groups(REPLICATE_AXES)

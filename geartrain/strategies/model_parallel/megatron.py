@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
-from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.graph.framework import FrameworkName
+from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.preset import ParallelPreset

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -194,6 +195,8 @@ class Parallel(Strategy):
         self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Parallel:
         layout, resolved = self.layout(placement.num_workers), self
+        if workload is not None and workload.tp_pairs and not self.overrides:
+            self._check_tensor_degree(workload, placement.num_workers)
         samples = cost_terms.local_batch_sizes(placement, batch, self.data_shard)
         if self.pp > 1 and self.num_microbatches is None:
             count = choose_num_microbatches(self.schedule, self.pp, samples, _MICROBATCHES_PER_STAGE * self.pp)
@@ -209,6 +212,13 @@ class Parallel(Strategy):
             resolved = replace(resolved, split_points=points)
         resolved.roles(placement.num_workers)
         return resolved
+
+    def _check_tensor_degree(self, workload: Workload, num_workers: int) -> None:
+        """Reject a `tp` that splits no pair of linear layers or, with sequence parallelism, not all of them."""
+        slices = [pair.num_slices for pair in workload.tp_pairs]
+        if self.sequence_parallel or all(count % self.tp for count in slices):
+            limit = math.gcd(*slices), f"key/value heads or features of {workload.name}"
+            check_degrees(self.degrees(num_workers), num_workers, {"tp": limit})
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE

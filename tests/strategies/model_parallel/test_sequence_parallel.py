@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
+from geartrain.perf.workload.tp_sharding import sequence_parallel_blocks, shard_workload
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -11,7 +12,6 @@ from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
 from geartrain.perf.memory import peak_bytes_at
 from geartrain.perf.workload.spec import SequenceBlock, TPPair
-from geartrain.perf.workload.tp_sharding import sequence_parallel_blocks, shard_workload
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data import ShardedBatches

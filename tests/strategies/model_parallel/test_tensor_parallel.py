@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from geartrain.perf.workload.tp_sharding import shard_workload
 from torch import nn
 
 from geartrain.api.run import Run
@@ -16,7 +17,6 @@ from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, llama
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
 from geartrain.perf.memory import peak_bytes_at
-from geartrain.perf.workload.tp_sharding import shard_workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing, with_master_weights
 from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
