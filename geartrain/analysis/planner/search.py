@@ -266,6 +266,9 @@ def _inexact_candidates(predict: Predictor, best: Candidate) -> list[Candidate]:
 def _evaluate_inexact(predict: Predictor, strategy: Strategy, best: Candidate, factor: float) -> Candidate | None:
     """Evaluate a strategy at the size of `best`. If it does not fit, use the smallest sharded replicas that do."""
     size = best.ranks, best.batch, best.checkpointing
+    if not strategy.has_analytical_model and not _evaluate(predict, reference_strategy(best.ranks), *size):
+        predict.reject(strategy, "it keeps the whole model on each worker, where synchronous training does not fit")
+        return None
     candidate = _evaluate(predict, strategy, *size, factor)
     if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
         return candidate
