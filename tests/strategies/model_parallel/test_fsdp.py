@@ -73,7 +73,7 @@ def test_model_state_memory_is_sharded():
     )
     for kind in ("parameters", "optimizer"):
         assert sharded[kind] == pytest.approx(alone[kind] / 4, rel=0.01)
-    assert sharded["whole blocks"] < alone["parameters"] < total_bytes(alone)
+    assert sharded["unsharded blocks"] < alone["parameters"] < total_bytes(alone)
 
 
 def test_cpu_offload_moves_model_state_to_host():

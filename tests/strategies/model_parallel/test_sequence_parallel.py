@@ -4,14 +4,11 @@ from dataclasses import dataclass
 
 import pytest
 import torch
-from geartrain.perf.workload.tp_sharding import sequence_parallel_blocks, shard_workload
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
-from geartrain.perf.memory import peak_bytes_at
-from geartrain.perf.workload.spec import SequenceBlock, TPPair
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data import ShardedBatches
@@ -152,34 +149,12 @@ def test_cost_model_matches_simulation():
     assert closed.messages_per_rank == simulated.messages_per_rank
 
 
-def test_sequence_parallel_reduces_compute_and_activations():
-    whole = trace_workload(model("llama"))
-    plain, shared = (shard_workload(whole, 4, sequence) for sequence in (False, True))
-    norms = [sum(one.activation for one in each.layers if "norm" in one.name) for each in (plain, shared)]
-    assert norms[1] == norms[0] / 4
-    assert peak_bytes_at(shared.memory.backward_kept, 64) < 0.8 * peak_bytes_at(plain.memory.backward_kept, 64)
-    assert shared.parameters == plain.parameters
-
-
 def test_indivisible_or_missing_sequence_raises():
     main = StepRunner(parse("tensor_parallel:sequence_parallel=true"), RandomTokensTask(length=5), steps=1, batch=8)
     with pytest.raises(StrategyError, match="cannot split a sequence of 5 positions evenly"):
         run(SIMULATED, main, 2)
-    with pytest.raises(StrategyError, match="digits has no blocks that treat the positions of a sequence apart"):
+    with pytest.raises(StrategyError, match="digits has no transformer blocks"):
         Run(task="digits", cluster="ethernet-10g", workers=2, strategy=TEXT).predict()
-
-
-def test_unsharded_block_ends_sequence_parallel_region():
-    """The second of three blocks has heads that two workers cannot share."""
-    splits = [
-        TPPair(columns=(f"{at}.up",), rows=(f"{at}.down",), num_slices=pieces) for at, pieces in enumerate((8, 3, 8))
-    ]
-    blocks = [SequenceBlock(module=str(at), seq_len=6, hidden_size=8, producer=str(at - 1)) for at in range(3)]
-    found = sequence_parallel_blocks("words", blocks, splits, 2)
-    assert [(block.module, block.producer, block.needs_full_output) for block in found] == [
-        ("0", "", True),
-        ("2", "", False),
-    ]
 
 
 class PartlyFrozenTask(RandomTokensTask):

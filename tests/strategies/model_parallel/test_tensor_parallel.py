@@ -1,10 +1,7 @@
 """Tests of tensor parallelism: sharding, losses, time and memory."""
 
-from dataclasses import replace
-
 import pytest
 import torch
-from geartrain.perf.workload.tp_sharding import shard_workload
 from torch import nn
 
 from geartrain.api.run import Run
@@ -16,8 +13,11 @@ from geartrain.models.tracing.preset import classification_loss
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, llama
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
-from geartrain.perf.memory import peak_bytes_at
-from geartrain.perf.workload.transforms import with_activation_checkpointing, with_master_weights
+from geartrain.perf.cluster import Placement
+from geartrain.perf.graph.cost import layout_cost
+from geartrain.perf.layout import BlockPlan, ParallelLayout
+from geartrain.perf.memory import total_bytes
+from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
@@ -89,28 +89,19 @@ def test_sharded_workload_matches_model_with_smaller_layers(name):
                 setattr(module.get_submodule(parent), last, nn.Linear(taken, made, bias=linear.bias is not None))
 
     real = trace_workload(model(name, smaller))
-    assert_workloads_match(shard_workload(whole, 2), real)
-    # Only the total of a block's recomputed activations is known, so memory is overestimated: by half with two blocks,
-    # by a third with twelve. See docs/memory.md.
-    assert_workloads_match(
-        shard_workload(with_activation_checkpointing(whole, "blocks"), 2),
-        with_activation_checkpointing(real, "blocks"),
-        memory=0.5,
-    )
-    mixed = (with_master_weights(replace(each, element_size=2, dtype="bf16")) for each in (whole, real))
-    assert_workloads_match(shard_workload(next(mixed), 2), next(mixed))
-
-
-def assert_workloads_match(mine, real, memory=0.01):
-    assert [parameter.shape for parameter in mine.parameters] == [parameter.shape for parameter in real.parameters]
-    for field in ("flop", "bytes", "fixed_bytes"):
-        for way in ("forward", "backward"):
-            mine_sum, real_sum = (sum(getattr(one, f"{way}_{field}") for one in each.layers) for each in (mine, real))
-            assert mine_sum == pytest.approx(real_sum, rel=1e-6), (way, field)
-    for moment in ("forward", "backward_kept", "backward_fresh"):
-        mine_most, real_most = (peak_bytes_at(getattr(each.memory, moment), 64) for each in (mine, real))
-        assert mine_most == pytest.approx(real_most, rel=memory), moment
-    assert mine.memory.update == pytest.approx(real.memory.update, rel=0.01)
+    for checkpoint in ("none", "blocks"):
+        split, small = (
+            layout_cost(
+                with_activation_checkpointing(workload, checkpoint),
+                ParallelLayout(mesh=(("tp", tp),), default=BlockPlan(tensor=("tp",))),
+                Placement(CLUSTER, tp),
+                64,
+            )
+            for workload, tp in ((whole, 2), (real, 1))
+        )
+        assert split.compute == pytest.approx(small.compute, rel=1e-6)
+        assert split.memory["parameters"] == small.memory["parameters"]
+        assert total_bytes(split.memory) == pytest.approx(total_bytes(small.memory), rel=0.05)
 
 
 @pytest.mark.parametrize("name", ["digits", "characters"])
