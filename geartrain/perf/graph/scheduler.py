@@ -143,8 +143,8 @@ class _StageClock:
         while node.tag not in self._posted:
             yield True
         start = max(posted, self._posted[node.tag], self._streams[node.stage])
-        seconds = self._seconds(StageSend(self._stage, node.nbytes, 0), node.stage)
-        self._events[node.tag] = self._streams[node.stage] = start + seconds
+        seconds, latency = (self._seconds(StageSend(self._stage, size, 0), node.stage) for size in (node.nbytes, 1))
+        self._events[node.tag], self._streams[node.stage] = start + seconds, start + seconds - latency
 
     def _join_stages(self, node: MeshCollective) -> Iterator[bool]:
         self._rounds[node.stages] += 1

@@ -116,11 +116,12 @@ def test_losses_match_unsharded_training(name):
         assert split[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-5)
 
 
-@pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "tensor_parallel:tp=4"])
-def test_cost_model_matches_simulation(text):
+@pytest.mark.parametrize(("text", "tolerance"), [("tensor_parallel:tp=2", 0.05), ("tensor_parallel:tp=4", 1e-6)])
+def test_cost_model_matches_simulation(text, tolerance):
+    """With replicas, gradient and activation all-reduces overlap, and only the simulator makes them share links."""
     run = Run(workload=model("llama"), cluster="ethernet-10g", workers=4, strategy=text, batch=8)
     closed, simulated = run.predict(), run.predict(simulate=True)
-    assert closed.step_time == pytest.approx(simulated.step_time, rel=1e-6)
+    assert closed.step_time == pytest.approx(simulated.step_time, rel=tolerance)
     assert closed.bytes_per_rank == simulated.bytes_per_rank
     assert closed.messages_per_rank == simulated.messages_per_rank
 
