@@ -90,6 +90,13 @@ def test_resume_with_more_steps_and_another_layout(tmp_path):
         first.save_model(tmp_path / "first")
 
 
+def test_diverged_sharded_replicas_resume_exactly(tmp_path):
+    options = {"strategy": gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=3)), "workers": 4}
+    train(steps=2, out=tmp_path, **options)
+    resumed = train(out=tmp_path, resume=True, **options)
+    torch.testing.assert_close(resumed.model.state_dict(), train(**options).model.state_dict(), rtol=0, atol=0)
+
+
 def test_earlier_run_is_only_replaced_on_request(tmp_path):
     train("digits", out=tmp_path)
     before = sorted(tmp_path.rglob("*"))

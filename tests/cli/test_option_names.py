@@ -21,7 +21,7 @@ def option_names(command):
     return {"workers" if name == "ranks" else name for name in names}
 
 
-@pytest.mark.parametrize("command", ["compare", "predict", "plan", "sweep", "simulate"])
+@pytest.mark.parametrize("command", ["compare", "predict", "plan", "sweep", "train", "simulate"])
 def test_flags_match_python_parameters(command):
     parameters = set(inspect.signature(getattr(gt, command)).parameters) - {"progress"}
     assert option_names(command) - CLI_ONLY == parameters - CLI_ONLY

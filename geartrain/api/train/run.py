@@ -80,7 +80,7 @@ def train(
             real run, else 1.
         batch: Global batch size. Default: that of the resumed checkpoint, else 32 per worker.
         seed: Seed for the weights, the data order and dropout.
-        evaluate: Evaluate the final model. Evaluation needs memory for the unsharded model on one device.
+        evaluate: Evaluate the final model.
         evaluate_every: Steps between evaluations during training. 0 disables them.
         out: Folder for the checkpoints, the final model and `result.json`. All machines must be able to access it.
         checkpoint_every: Steps between checkpoints; one more is saved after the last step. 0 disables them. Default:

@@ -30,7 +30,7 @@ def train(
     ] = None,
     batch: Annotated[int | None, _option("N", "Global batch size, over all workers. (default: 32 per worker)")] = None,
     seed: Annotated[int, _option("N", "Random seed.")] = 0,
-    evaluate: Annotated[bool, typer.Option(help="Evaluate the final model, unsharded on one device.")] = True,
+    evaluate: Annotated[bool, typer.Option(help="Evaluate the final model.")] = True,
     evaluate_every: Annotated[int, _option("N", "Also evaluate every N steps; 0: never.")] = 0,
     checkpoint_every: Annotated[
         int | None, _option("N", "Save a checkpoint every N steps and at the end; 0: never. (default: 500)")

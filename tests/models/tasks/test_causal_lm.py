@@ -61,6 +61,16 @@ def test_saved_model_has_the_reported_loss(strategy, lora_rank, tiny_model, text
     assert loss < held_out_loss(tiny_model, text) - 0.01
 
 
+@pytest.mark.extended
+def test_tied_weights_groups_and_schedule_survive_changes_of_layout(tiny_model, text, tmp_path):
+    task = get_task(f"causal-lm:model={tiny_model},text={text},seq_len={SEQ_LEN},lr=1e-2,warmup_steps=2,decay_steps=6")
+    options = {"batch": 8, "engine": "simulated", "cluster": "ethernet-10g", "evaluate": False}
+    for steps, strategy in enumerate(["ddp", "pipeline", "tensor_parallel", "ddp"], start=1):
+        result = gt.train(task, strategy=strategy, workers=2, steps=steps, out=tmp_path / "run", resume=True, **options)
+    expected = gt.train(task, workers=1, steps=4, **options).model
+    torch.testing.assert_close(result.model.state_dict(), expected.state_dict(), atol=1e-4, rtol=0)
+
+
 def test_invalid_options_raise(tiny_model, text, tmp_path):
     rejected = {
         f"model={tiny_model}": "needs a model and a text",

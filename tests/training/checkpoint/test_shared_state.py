@@ -19,7 +19,14 @@ from tests.conformance.test_resume import train
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
-LAYOUTS = [("synchronous", 2), ("fsdp", 3), ("single", 1), ("fsdp:dp_shard=2", 4)]
+LAYOUTS = [
+    ("synchronous", 2),
+    ("fsdp", 3),
+    ("single", 1),
+    ("fsdp:dp_shard=2", 4),
+    ("pipeline", 2),
+    ("pipeline", 3),
+]
 
 
 def merged(folder):
