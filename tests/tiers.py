@@ -4,6 +4,8 @@ Without `--tier`, pytest runs every selected test.
 """
 
 import os
+import re
+import sys
 import zlib
 from collections import defaultdict
 
@@ -11,6 +13,8 @@ import pytest
 
 MATRIX_STRIDE = 7
 """`make test` runs one in this many cases of a matrix. A prime, so that the sample does not follow one axis."""
+
+_NEEDS_LINUX = re.compile("emulation needs Linux|No module named 'pyroute2'")
 
 _OWN_RUN = ("slow", "cuda_build")
 """Markers of tests that belong to neither tier, because the Makefile selects them separately."""
@@ -51,8 +55,11 @@ def pytest_runtest_makereport():
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report():
-    return _fail_if_dependency_is_missing((yield))
+def pytest_make_collect_report(collector: pytest.Collector):
+    report = yield
+    if sys.platform != "linux" and report.failed and _NEEDS_LINUX.search(report.longreprtext):
+        report.outcome, report.longrepr = "skipped", (str(collector.path), 0, "imports the emulator, which needs Linux")
+    return _fail_if_dependency_is_missing(report)
 
 
 def _fail_if_dependency_is_missing(report):
