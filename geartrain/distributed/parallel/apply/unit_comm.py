@@ -26,6 +26,7 @@ from geartrain.distributed.parallel.apply.mesh import LayoutMesh
 from geartrain.perf.capture.accounting import charge
 from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.perf.layout import Axes, BlockPlan, without
+from geartrain.training.core.context import Queue
 from geartrain.training.core.local_shards import local_tensor, set_local_grad
 
 
@@ -40,19 +41,32 @@ class ReductionQueue:
     def __init__(self, mesh: LayoutMesh, dtype: torch.dtype | None) -> None:
         self.is_last_backward, self.dtype, self._ctx = True, dtype, mesh.ctx
         self._in_flight = deque[Callable[[], object]]()
-        self._background: BackgroundCollectives | None = None
+        self._background: dict[str, BackgroundCollectives] = {}
 
     def submit(self, work: Any, finish: Callable[[], None], *, communicates: bool) -> None:
-        """Call `finish`, which waits for `work`, without stalling the backward pass."""
+        """Call `finish` once `work` has completed, without stalling the backward pass.
+
+        `work` is waited for exactly once: Gloo rewrites the output of a reduce-scatter in every `wait`.
+        """
         if self._ctx.device.type != "cpu":
-            finish()  # only FSDP's side stream waits
+            work.wait()  # only FSDP's side stream waits
+            finish()
         elif communicates:
-            if self._background is None:
-                self._background = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, "replicas")
-            self._background.start(function=lambda _: finish())
-            self._in_flight.append(work.wait)
+            for task in () if self._background else ("reduce-scatter", "replicas"):
+                self._background[task] = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, task)
+            works, arrived = [work], self._ctx.queue()
+            self._run_in_background("reduce-scatter", partial(self._hand_over, works, finish, arrived))
+            self._in_flight.append(arrived.get)
         else:
-            self._in_flight.append(finish)
+            self._in_flight.extend((work.wait, finish))
+
+    def _hand_over(self, works: list[Any], finish: Callable[[], None], arrived: Queue) -> None:
+        works.pop().wait()  # popped, because it keeps the unsharded gradients alive
+        self._run_in_background("replicas", finish)
+        arrived.put(None)
+
+    def _run_in_background(self, task: str, function: Callable[[], None]) -> None:
+        self._background[task].start(function=lambda _: function())
 
     def wait_for_reduce_scatter(self) -> None:
         """Block until no reduce-scatter is in flight."""
@@ -62,13 +76,13 @@ class ReductionQueue:
     def wait(self) -> None:
         """Block until all reductions have completed."""
         self.wait_for_reduce_scatter()
-        if self._background is not None:
-            self._background.wait()
+        for task in self._background.values():
+            task.wait()
 
     def close(self) -> None:
-        """Stop the background task."""
-        if self._background is not None:
-            self._background.close()
+        """Stop the background tasks."""
+        for task in self._background.values():
+            task.close()
 
 
 class _TwoLevelCollective:
@@ -154,11 +168,10 @@ class UnitReduceScatter(_TwoLevelCollective):
         received = output_tensor if is_direct else sent.new_empty(sent.numel() // self._inner.size())
         work = reduce_scatter_single(received, sent, group=self._inner, async_op=True)
         is_last = self._queue.is_last_backward
-        finish = partial(self._finish, [work], received, output_tensor, is_last)
+        finish = partial(self._finish, received, output_tensor, is_last)
         self._queue.submit(work, finish, communicates=is_last and (self._outer, self._replicas) != (None, None))
 
-    def _finish(self, works: list[Any], received: Tensor, output: Tensor, is_last: bool) -> None:
-        works.pop().wait()  # the work keeps the unsharded gradients alive
+    def _finish(self, received: Tensor, output: Tensor, is_last: bool) -> None:
         total = received.to(output.dtype)
         if self._sum is not None:
             total += self._sum.to(total.device)

@@ -24,7 +24,8 @@ def random_layout(rng, *, experts):
     """Return a valid strategy for a model with four layers and four heads, and its number of ranks."""
     degrees = dict.fromkeys(["dp_replicate", "dp_shard", "tp", "pp", "cp"], 1)
     factors = rng.choice([(2,), (2, 2), (2, 2), (3, 2), (2, 2, 2), (2, 2, 2)])
-    for factor in factors:
+    ep = degrees["dp_shard"] = 2 if experts and rng.random() < 0.75 else 1
+    for factor in factors[:-1] if ep > 1 else factors:
         axes = ["dp_replicate", "dp_shard", "dp_shard", "pp", *(["tp", "cp"] if factor == 2 else [])]
         degrees[rng.choice([axis for axis in axes if degrees[axis] <= 2])] *= factor
     workers = torch.tensor(factors).prod().item()
@@ -49,7 +50,7 @@ def random_layout(rng, *, experts):
     strategy = gt.Parallel(
         **degrees,
         **block_options(),
-        ep=rng.choice([1, 2, 2]) if experts and degrees["dp_shard"] % 2 == 0 else 1,
+        ep=ep,
         sequence_parallel=degrees["tp"] > 1 and rng.random() < 0.5,
         vocab_parallel=degrees["tp"] > 1 and rng.random() < 0.5,
         schedule=schedule,
