@@ -12,6 +12,8 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import (
@@ -200,6 +202,12 @@ def test_meta_tensors_take_the_same_time_and_bytes(text):
     shapes, numbers = run(SIMULATED, main, workers, meta=True), run(SIMULATED, main, workers)
     assert shapes.results[0]["losses"] == [None, None]
     ops, others = ([list(map(op_without_id, log.ops)) for log in record.logs] for record in (shapes, numbers))
+    if isinstance(main.strategy, Parallel | ParallelPreset):
+        # A replayed step graph names its groups after mesh axes, and has no weights to gather at the end.
+        for replayed, real, log in zip(ops, others, numbers.logs, strict=True):
+            in_steps = [op for op in real if op[0] < log.steps[-1].end]
+            assert [op[:3] + op[4:] for op in replayed] == [op[:3] + op[4:] for op in in_steps]
+        return
     assert ops == others
     assert [log.end for log in shapes.logs] == [log.end for log in numbers.logs]
 

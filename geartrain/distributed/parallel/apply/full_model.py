@@ -23,7 +23,7 @@ from geartrain.training.task.definition import Task
 
 def gather_full_tensor(tensor: Any, device: torch.device) -> Tensor:
     """Return the unsharded value of a parameter. All ranks of its mesh must call this."""
-    value, placements = local_tensor(tensor).to(device), getattr(tensor, "placements", ())
+    value, placements = local_tensor(tensor).to(device), list(getattr(tensor, "placements", []))
     for mesh_dim, placement in enumerate(placements):
         group, dim = tensor.device_mesh.get_group(mesh_dim), placement.dim
         # FSDP, the first mesh dimension, shards what tensor parallelism left. Only its shards can be uneven.

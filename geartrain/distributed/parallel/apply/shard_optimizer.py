@@ -34,7 +34,7 @@ class ShardOptimizerStep(OptimizerStep):
         super().__init__(task, model, norm_group=norm_group, norm_exclude=norm_exclude)
         self._held, self.shards = parameters, LocalShards(parameters)
         local, state = self.shards.local, self.optimizer.state
-        state.update({local[p]: _local_values(values) for p, values in state.items() if p in local})
+        state.update({shard: _local_values(state[p]) for p, shard in local.items() if p in state})
         self.replace_parameters({parameter: [shard] for parameter, shard in local.items()})
         self._named_parameters = {name: local[parameter] for name, parameter in parameters.items()}
         # The gradient norm needs the placements.

@@ -277,8 +277,10 @@ def verify_partition(
     if not math.isfinite(scale := sum(norms.values())):
         return  # training reports the non-finite loss
     for name in {**expected, **actual}:
-        error = float((actual[name] - expected[name]).detach().norm()) if name in actual and name in norms else math.nan
-        if not error <= _TOLERANCE.get(dtype, 0.05) * (norms.get(name, 0.0) + 1e-4 * scale):
+        distance = (
+            float((actual[name] - expected[name]).detach().norm()) if name in actual and name in norms else math.nan
+        )
+        if not distance <= _TOLERANCE.get(dtype, 0.05) * (norms.get(name, 0.0) + 1e-4 * scale):
             raise _split_error(f"{name} differs from that of the unsplit model")
 
 
