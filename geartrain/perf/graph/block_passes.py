@@ -121,7 +121,9 @@ class _PassBuilder:
     def forward(self) -> Iterator[GraphNode]:
         for segment in self._segments:
             for local in segment:
-                yield from (*local.before, self._forward_op(local), *local.after)
+                yield from local.before
+                yield self._forward_op(local)
+                yield from local.after
                 yield from _temporary(peak_bytes_at(local.layer.forward_held, self._samples))
                 yield Allocate("activations", local.saved if local.checkpoint == "none" else 0)
             yield Allocate("activations", self._checkpoint_bytes(segment))
@@ -135,11 +137,21 @@ class _PassBuilder:
                 yield _backward_op(self._split.workload, local.layer, self._samples, kind)
                 yield from local.backward if kind != "W" else ()
                 yield from _temporary(peak_bytes_at(local.layer.backward_held, self._samples))
+                if kind != "B":
+                    yield Allocate("activations", self._output_gradient_bytes(local.layer) * (1 if kind == "I" else -1))
                 if kind != "I":
                     nbytes = new_gradients * self._size * sum(item.numel for item in local.layer.parameters)
                     yield from (Allocate("activations", -local.saved), Allocate("gradients", nbytes))
                     gradients += nbytes
         yield Allocate("gradients", -gradients)
+
+    def _output_gradient_bytes(self, layer: Layer) -> int:
+        """Return what the input-gradient pass keeps for the weight-gradient pass of a layer."""
+        outputs = [shape for kernel in layer.forward_kernels[-1:] for shape in kernel.shapes if is_batched(shape)]
+        if not (layer.parameters and outputs):
+            return 0
+        numel = sample_numel(outputs[-1]) if find_matmul(layer) else max(map(sample_numel, outputs))
+        return round(self._samples * numel * self._size)
 
     def _forward_op(self, local: _LocalLayer) -> OpCost:
         return forward_op_cost(self._split.workload, local.layer, self._samples)
