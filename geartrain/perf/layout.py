@@ -185,11 +185,15 @@ class ParallelLayout:
 
     def groups(self, axes: Collection[str], stage: int | None = None) -> tuple[tuple[int, ...], ...]:
         """Return the groups of ranks that differ only along `axes`, optionally only those of one pipeline stage."""
+        return tuple(map(tuple, self.group_array(axes, stage).tolist()))
+
+    def group_array(self, axes: Collection[str], stage: int | None = None) -> np.typing.NDArray[np.int64]:
+        """Return `groups` as an array of shape `(groups, ranks per group)`."""
         names, grid = [name for name, _ in self.mesh], self.rank_grid()
         if stage is not None and "pp" in names:
             grid = grid.take([stage], axis=names.index("pp"))
         dims = sorted(range(len(names)), key=lambda dim: names[dim] in axes)
-        return tuple(map(tuple, grid.transpose(dims).reshape(-1, self.size(axes)).tolist()))
+        return grid.transpose(dims).reshape(-1, self.size(axes))
 
     def group(self, rank: int, axes: Collection[str]) -> tuple[int, ...]:
         """Return the group along `axes` that contains `rank`, in mesh order."""

@@ -11,7 +11,7 @@ Links are created up front. Routes are computed on first use and cached. Links a
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -66,8 +66,11 @@ class Topology:
     num_nodes: int
     links: tuple[Link, ...]
     _find: Callable[[int, int, int, int], tuple[str, ...]]
-    _index: Mapping[str, int]
     _routes: dict[tuple[int, int, int, int], Route] = field(default_factory=dict)
+
+    @cached_property
+    def _index(self) -> Mapping[str, int]:
+        return {link.name: index for index, link in enumerate(self.links)}
 
     def route(self, node_a: int, device_a: int, node_b: int, device_b: int) -> Route:
         """Return the route between two devices. Either node may be `SWITCH`, with device 0."""
@@ -118,7 +121,7 @@ def build_topology(cluster: Cluster, num_nodes: int) -> Topology:
         return find(node_a, device_a, node_b, device_b)
 
     links += inner
-    return Topology(num_nodes, tuple(links), find_any, {link.name: index for index, link in enumerate(links)})
+    return Topology(num_nodes, tuple(links), find_any)
 
 
 def switched_routes(
@@ -154,8 +157,9 @@ _RouteFinder = Callable[[int, int, int, int], tuple[str, ...]]
 def _intra_node_links(inner: LinkSpec | None, names: list[str], devices: list[int]) -> list[Link]:
     if inner is None:
         return []
+    goodput, latency, overhead = inner.goodput, inner.latency / 2, inner.message_overhead
     return [
-        Link(f"{name}.{device}.{direction}", inner.goodput, inner.latency / 2, inner.message_overhead)
+        Link(f"{name}.{device}.{direction}", goodput, latency, overhead)
         for name, count in zip(names, devices, strict=True)
         if count > 1
         for device in range(count)

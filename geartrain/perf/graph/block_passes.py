@@ -42,14 +42,13 @@ class BlockSplit:
     tp: int
     cp: int
     ep: int
-    pipelined: bool
 
     def is_tensor_parallel(self, item: TracedLayer) -> bool:
         """Return whether the layer's features or vocabulary are sharded over the `tensor` axes."""
         divisible = self.tp > 1 and item.num_slices % self.tp == 0
         if item.role in _VOCAB_STYLES:
             return self.plan.vocab_parallel and (divisible or self.framework.vocab_multiple > 0)
-        unsplit = (item.spans_blocks and self.pipelined) or (item.role == "between" and self.gathers_features(item))
+        unsplit = item.role == "between" and self.gathers_features(item)
         return divisible and item.role in _PAIR_STYLES and not unsplit
 
     def gathers_features(self, item: TracedLayer) -> bool:
@@ -132,7 +131,8 @@ class _PassBuilder:
         gradients = 0
         for segment in reversed(self._segments):
             if segment[0].checkpoint != "none" and kind != "W":
-                yield from self._recompute(segment)
+                nodes = list(self._recompute(segment))
+                yield from nodes if self._split.plan.activation_checkpoint != "none" else _merge_operators(nodes)
             for local in reversed(segment):
                 yield _backward_op(self._split.workload, local.layer, self._samples, kind)
                 yield from local.backward if kind != "W" else ()
@@ -260,6 +260,14 @@ class _PassBuilder:
             local.after = [self._collective("all_to_all", axes, sample_numel(matmuls[-1].shapes[-1]))]
             local.saved += local.after[0].nbytes  # the returned rows, for the gradient of the routing weights
         local.backward = [*local.after, *local.before[1:]]
+
+
+def _merge_operators(nodes: Sequence[GraphNode]) -> Iterator[GraphNode]:
+    """Time a recomputation as one operator, as a checkpointed workload does, so that all strategies are comparable."""
+    ops = [node for node in nodes if isinstance(node, OpCost)]
+    flop, nbytes, count = sum(op.flop for op in ops), sum(op.nbytes for op in ops), sum(op.num_kernels for op in ops)
+    yield OpCost("recompute", flop, nbytes, ops[0].dtype, count, kernels=tuple(k for op in ops for k in op.kernels))
+    yield from (node for node in nodes if not isinstance(node, OpCost))
 
 
 def _temporary(nbytes: float) -> tuple[Allocate, ...]:

@@ -52,9 +52,9 @@ def layout_cost(
     timers = _device_timers(placement, compute_model)
     staging_copy, sent = bool(placement.cluster.collectives.staging_copy), np.zeros((layout.world_size, 2))
     slowest, fullest = list[tuple[StepGraph, DeviceTimer]](), list[StepGraph]()
-    for stage, ranks in enumerate(np.array(layout.groups(("pp",))).T):
+    for stage, ranks in enumerate(layout.group_array(("pp",)).T):
         candidates = list[tuple[StepGraph, DeviceTimer]]()
-        for samples in np.unique(local_batches[ranks]).tolist():
+        for samples in sorted(set(local_batches[ranks].tolist())):
             graph, members = (
                 build_step_graph(model, stage, samples, staging_copy),
                 ranks[local_batches[ranks] == samples],
@@ -101,7 +101,7 @@ def _local_batches(layout: ParallelLayout, placement: Placement, batch: int) -> 
     """Return the number of samples that each rank loads per step."""
     if layout.world_size != placement.num_workers:
         raise StrategyError(f"the layout has {layout.world_size} ranks, but there are {placement.num_workers} workers")
-    groups, count = np.array(layout.groups(layout.data_axes())), layout.num_microbatches
+    groups, count = layout.group_array(layout.data_axes()), layout.num_microbatches
     if placement.speeds is None:
         sizes = [even_split_size(batch, groups.shape[1], index) for index in range(groups.shape[1])]
     else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.block_passes import BlockSplit
@@ -171,11 +171,23 @@ class LocalModel:
             optim_shard=(),
         )
         degrees = size(plan.tensor), size(plan.context), size(plan.expert)
-        return BlockSplit(self.workload, template, plan, self.framework, *degrees, pipelined=self.layout.pp > 1)
+        return BlockSplit(self.workload, template, plan, self.framework, *degrees)
 
 
 @lru_cache(maxsize=32)
 def divide_workload(workload: Workload, layout: ParallelLayout, framework: str, unreduced: Axes = ()) -> LocalModel:
     """Return the workload under a layout's precision and plans, as the framework with this name runs it."""
-    workload = with_param_dtype(workload, layout.precision.param_dtype)
+    workload = _without_separated_pairs(with_param_dtype(workload, layout.precision.param_dtype), layout.split_points)
     return LocalModel(workload, layout, select_framework(framework, workload), unreduced)
+
+
+def _without_separated_pairs(workload: Workload, split_points: Sequence[str]) -> Workload:
+    """Drop the TP pairs whose layers lie in different model chunks."""
+    modules = [module for block in workload.blocks for module in block.modules]
+    chunk_of = dict(zip(modules, accumulate(int(module in split_points) for module in modules), strict=True))
+    pairs = tuple(
+        pair
+        for pair in workload.tp_pairs
+        if len({chunk_of.get(enclosing_module(name, chunk_of), 0) for name in (*pair.columns, *pair.rows)}) == 1
+    )
+    return workload if pairs == workload.tp_pairs else replace(workload, tp_pairs=pairs)

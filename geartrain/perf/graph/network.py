@@ -30,7 +30,7 @@ _CommCost = tuple[float, NDArray[np.float64]]
 
 def stage_groups(layout: ParallelLayout, axes: Axes, stages: Sequence[int]) -> _Ranks:
     """Return the groups along `axes` that span `stages`, as an array of shape `(groups, ranks per group)`."""
-    return np.hstack([layout.groups(without(axes, ("pp",)), stage) for stage in stages])
+    return np.hstack([layout.group_array(without(axes, ("pp",)), stage) for stage in stages])
 
 
 class MeshNetwork:

@@ -25,7 +25,6 @@ class TracedLayer(NamedTuple):
         num_slices: Number of heads, features, rows or experts that a parallel degree must divide.
         recomputed: Whether the workload itself checkpoints it.
         fused_pair: Whether its TP pair has one fused projection, such as QKV, whose output is all-gathered.
-        spans_blocks: Whether its TP pair lies in several blocks, so that a pipeline could separate them.
     """
 
     layer: Layer
@@ -33,7 +32,6 @@ class TracedLayer(NamedTuple):
     num_slices: int = 1
     recomputed: bool = False
     fused_pair: bool = False
-    spans_blocks: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -162,7 +160,6 @@ def _exclude_tied_gradients(workload: Workload, layers: Sequence[list[TracedLaye
 
 def _assign_roles(workload: Workload, traced: Sequence[TracedLayer]) -> Iterator[TracedLayer]:
     layers = {item.layer.name: item.layer for item in traced}
-    block_of = {module: block for block in workload.blocks for module in block.modules}
     members = dict[str, TracedLayer]()
     for pair in workload.tp_pairs:
         column, row = (
@@ -170,8 +167,7 @@ def _assign_roles(workload: Workload, traced: Sequence[TracedLayer]) -> Iterator
         )
         if column and row:
             fused = len(pair.columns) == 1 and column.shapes[-1][-1] != row.shapes[-3][-1]
-            spans = len({block_of.get(enclosing_module(name, block_of)) for name in (*pair.columns, *pair.rows)}) > 1
-            member = TracedLayer(layers[pair.rows[0]], "rows", pair.num_slices, fused_pair=fused, spans_blocks=spans)
+            member = TracedLayer(layers[pair.rows[0]], "rows", pair.num_slices, fused_pair=fused)
             members |= dict.fromkeys(pair.columns, member._replace(role="columns")) | dict.fromkeys(pair.rows, member)
     special, inside = _vocabulary_and_expert_roles([item.layer for item in traced]), None
     for index, item in enumerate(traced):

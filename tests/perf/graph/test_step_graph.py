@@ -129,8 +129,8 @@ def test_one_rank_costs_as_much_as_the_traced_step(checkpoint, compute):
     placement, compute_model = Placement(load_cluster("dgx-a100"), 1), parse_compute(compute)
     for batch in (1, 512):
         result = layout_cost(workload, ParallelLayout(mesh=(("dp", 1),)), placement, batch, compute_model)
-        # The traced step treats a block's recomputation as one roofline operator.
-        tolerance = 1e-4 if checkpoint == "none" else 0.06
+        # The traced step also merges the backward of a block's last layer into its recomputation.
+        tolerance = 1e-4 if checkpoint == "none" else 0.01
         seconds = step_times(workload, placement.device(0), batch, compute_model).total
         assert result.step_time == pytest.approx(seconds, rel=tolerance)
         if checkpoint == "none":
