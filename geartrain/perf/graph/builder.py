@@ -150,7 +150,7 @@ class _StageBuilder:
         return *batch, plan.context, plan.tensor if plan.sequence_parallel else ()
 
     def _redistribution(self, chunk: LocalChunk, index: int, samples: int, backward: bool) -> Iterator[GraphNode]:
-        """Yield the all-gathers where a run of blocks with equally split activations begins or ends."""
+        """Yield the collectives where a run of blocks with equally split activations begins or ends."""
         splits = scattered, gathered, context, sequence = self._activation_splits(chunk, index)
         if not any(splits):
             return
@@ -160,6 +160,8 @@ class _StageBuilder:
         local = round(self._block_samples(block, samples) * hidden)
         if gathered and not backward:  # the ranks compare shapes and agree on a seed
             yield MeshCollective("all_gather", gathered, 8 * self._layout.size(gathered), 4)
+        if context and backward and splits != self._activation_splits(chunk, index + 1):
+            yield MeshCollective("reduce_scatter", context, local, size)
         gathers = [(gathered, local)] if splits != self._activation_splits(chunk, index - step) else []
         if splits != self._activation_splits(chunk, index + step):
             gathers += [(sequence, local // block.split.cp), (() if backward else context, local)]

@@ -28,7 +28,7 @@ from geartrain.distributed.parallel.split.base import (
     seeded,
     wrap_forward,
 )
-from geartrain.distributed.parallel.split.groups import SplitGroup, with_backward
+from geartrain.distributed.parallel.split.groups import SplitGroup
 from geartrain.perf.capture.memory_tracker import tensors_in
 
 
@@ -127,8 +127,8 @@ class ContextSplit(ActivationSplit):
         return group.chunk(hidden, 1).contiguous()
 
     def _exit(self, group: SplitGroup, hidden: Tensor) -> Tensor:
-        # All ranks hold the same gradient, so its reduce-scatter needs no communication.
-        return with_backward(hidden, partial(group.all_gather, dim=1), lambda grad: group.chunk(grad, 1) * group.size)
+        # The ranks' gradients differ if more context-parallel blocks follow, as on the next pipeline stage.
+        return group.gather_summing_gradient(hidden, 1)
 
     def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor) -> Tensor:
         """Slice masks `(batch, heads, queries, keys)` by query, and positions and rotary tables by position."""

@@ -73,6 +73,11 @@ def test_random_layout_matches_plain_loop(seed):
     Recipe.of(name, **options).check(strategy, workers)
 
 
+@pytest.mark.extended
+def test_context_parallelism_across_pipeline_stages():
+    Recipe.of("llama", batch=2).check("parallel:pp=2,cp=2,split_points=model.layers.1", 4)
+
+
 LAYOUTS = [
     "fsdp:num_microbatches=2",
     "hsdp:dp_shard=2",
