@@ -83,3 +83,15 @@ def wrap_local_shard(shard: Tensor, like: Any) -> Tensor:
     spec = like._spec if shard.dtype == like.dtype else like._spec.shallow_copy_with_tensor_meta(meta)
     result: Tensor = type(like)(shard, spec, requires_grad=False)
     return result
+
+
+def backward_in_two_parts(model: nn.Module, outputs: list[Tensor], grads: list[Tensor], inputs: list[Tensor]) -> None:
+    """Compute input gradients and then weight gradients, exactly as PyTorch's zero-bubble schedules do."""
+    from torch.distributed.pipelining._backward import stage_backward_input, stage_backward_weight
+
+    _, groups = stage_backward_input([output.clone() for output in outputs], grads, inputs, model.parameters())
+    stage_backward_weight(model.parameters(), groups)
+    for parameter in model.parameters():  # their gradients were assigned, which runs no hooks
+        hooks: Any = parameter._post_accumulate_grad_hooks or {}
+        for hook in hooks.values():
+            hook(parameter)

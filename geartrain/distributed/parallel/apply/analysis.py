@@ -121,7 +121,14 @@ class ModelAnalysis:
         # The activations of all stages together may not fit on the device.
         offload = nullcontext() if self._device.type == "cpu" else torch.autograd.graph.save_on_cpu()
         with paged_parameters(self.model, self.deferred.loaders, self._device, self._dtypes), offload:
-            verify_partition(self.model, self.partition, self._probe_loss, self._device, dtype)
+            verify_partition(
+                self.model,
+                self.partition,
+                self._probe_loss,
+                self._device,
+                dtype,
+                zero_bubble=self.layout.schedule == "zero_bubble",
+            )
 
     def _check_overrides(self, layout: ParallelLayout) -> None:
         applied = [layout.plan_for(name) for name in self.blocks]

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat.sharding import backward_in_two_parts
 from geartrain.distributed.parallel.apply.dataflow import (
     INTERNAL,
     Activation,
@@ -253,26 +254,35 @@ class BlockShapeInference:
 
 
 def verify_partition(
-    model: nn.Module, partition: StagePartition, loss: Callable[[], Tensor], device: torch.device, dtype: torch.dtype
+    model: nn.Module,
+    partition: StagePartition,
+    loss: Callable[[], Tensor],
+    device: torch.device,
+    dtype: torch.dtype,
+    *,
+    zero_bubble: bool,
 ) -> None:
     """Raise `StrategyError` unless the chunks reproduce the loss and gradients of the unsplit model.
 
     Args:
         loss: Computes the loss of the batch that was traced.
         dtype: The lowest precision in which the model computes.
+        zero_bubble: Whether to split backward as that schedule does. PyTorch then loses the gradients of weights that
+            do not interact with a stage's differentiable inputs, as after a frozen stage.
     """
     runner = ChunkRunner(partition, device)
+    hint = " under zero_bubble (schedule=1f1b may work)" if zero_bubble else ""
     with runner.installed(model):
         with _gradient_sketches(model) as expected, fork_rng(0):
             expected["the loss"] = loss()
             expected["the loss"].backward()
         with _gradient_sketches(model) as actual:
             try:
-                actual["the loss"] = _run_chunks(runner, partition, loss)
+                actual["the loss"] = _run_chunks(runner, partition, loss, model if zero_bubble else None)
             except StrategyError:
                 raise
             except Exception as error:
-                raise _split_error(f"a stage fails with {type(error).__name__}: {error}") from error
+                raise _split_error(f"a stage fails{hint} with {type(error).__name__}: {error}") from error
     norms = {name: float(value.detach().norm()) for name, value in expected.items()}
     if not math.isfinite(scale := sum(norms.values())):
         return  # training reports the non-finite loss
@@ -281,7 +291,7 @@ def verify_partition(
             float((actual[name] - expected[name]).detach().norm()) if name in actual and name in norms else math.nan
         )
         if not distance <= _TOLERANCE.get(dtype, 0.05) * (norms.get(name, 0.0) + 1e-4 * scale):
-            raise _split_error(f"{name} differs from that of the unsplit model")
+            raise _split_error(f"{name} differs from that of the unsplit model{hint}")
 
 
 @contextmanager
@@ -303,8 +313,10 @@ def _gradient_sketches(model: nn.Module) -> Iterator[dict[str, Tensor]]:
         yield sketches
 
 
-def _run_chunks(runner: ChunkRunner, partition: StagePartition, loss: Callable[[], Tensor]) -> Tensor:
-    """Run forward and backward chunk by chunk, as a pipeline does, and return the loss."""
+def _run_chunks(
+    runner: ChunkRunner, partition: StagePartition, loss: Callable[[], Tensor], two_part_model: nn.Module | None
+) -> Tensor:
+    """Run the chunks as a pipeline does and return the loss. With `two_part_model`, backward is split in two."""
     templates = [call.output for call in partition.calls]
     inputs, outputs = [list[Tensor]()], list[list[Tensor]]()
     for chunk in range(partition.num_chunks):
@@ -314,8 +326,11 @@ def _run_chunks(runner: ChunkRunner, partition: StagePartition, loss: Callable[[
     for chunk in reversed(range(partition.num_chunks)):
         runner.recomputed.clear()
         grads = [torch.zeros_like(t) if t.grad is None else t.grad for t in inputs[chunk + 1] if t.requires_grad]
-        if grads:
-            torch.autograd.backward([tensor for tensor in outputs[chunk] if tensor.requires_grad], grads)
+        roots = [tensor for tensor in outputs[chunk] if tensor.requires_grad]
+        if roots and chunk and two_part_model is not None:
+            backward_in_two_parts(two_part_model, roots, grads, inputs[chunk])
+        elif roots:
+            torch.autograd.backward(roots, grads)
         own = partition.calls[partition.starts[chunk] : partition.starts[chunk + 1]]
         if foreign := runner.recomputed - {call.name for call in own}:
             raise _split_error(f"an activation checkpoint around {min(foreign)} spans two stages")

@@ -86,6 +86,13 @@ def test_wrong_split_is_rejected_before_the_start(function, message):
         gt.Pipeline().check_task(mlp_recipe(lambda: Wired(function)).task(), 2)
 
 
+def test_frozen_stage_trains_with_1f1b_and_is_rejected_by_zero_bubble():
+    recipe = mlp_recipe(lambda: nn.Sequential(residual_mlp(2).requires_grad_(False), residual_mlp(2)))
+    recipe.check("pipeline:num_microbatches=2", 2)
+    with pytest.raises(StrategyError, match="under zero_bubble"):
+        gt.Pipeline(schedule="zero_bubble").check_task(recipe.task(), 2)
+
+
 def pad_to_longest(samples):
     batch = default_collate(samples)
     return {key: value[:, : batch["attention_mask"].sum(1).max()].contiguous() for key, value in batch.items()}
