@@ -8,6 +8,7 @@ empty caches. Exits with 1 if a layout misses the target.
 
 from __future__ import annotations
 
+import gc
 import time
 
 from geartrain.analysis.predict.analytical import predict
@@ -44,6 +45,7 @@ def main() -> int:
         spec = RunSpec(
             workload=workload, cluster=load_cluster("dgx-h100"), strategy=parse(text), ranks=RANKS, batch=BATCH
         )
+        gc.collect()  # the garbage of tracing is not part of a prediction
         start = time.process_time()
         predict(spec)
         seconds = time.process_time() - start

@@ -158,7 +158,7 @@ def _place_channels(
 ) -> PlacedCollective:
     cache_key = ("channels", kind, algorithm, tuple(ranks), root)
     if cache_key not in placement.cache:
-        pattern = build_channel_pattern(kind, algorithm, tuple([placement.node(rank) for rank in ranks]), root)
+        pattern = build_channel_pattern(kind, algorithm, tuple([placement.nodes[rank] for rank in ranks]), root)
         placement.cache[cache_key] = _RoutedChannels.from_pattern(placement, ranks, pattern)
     routed: _RoutedChannels = placement.cache[cache_key]
     pattern, library = routed.pattern, placement.cluster.collectives
@@ -204,7 +204,7 @@ class _RoutedChannels:
         sources, targets = np.take(ranks, pattern.sources), np.take(ranks, pattern.targets)
         links, (_, latencies, overheads) = placement.route_links(sources, targets), placement.link_table
         delays = latencies[links].sum(axis=1) + overheads[links[:, 0]] + overheads[links[:, -1]]
-        nodes = np.array([placement.node(rank) for rank in ranks])
+        nodes = np.array([placement.nodes[rank] for rank in ranks])
         inter_node = nodes[pattern.sources] != nodes[pattern.targets]
         delay, send_overhead = [0.0, 0.0], [0.0, 0.0]
         for crosses_nodes in (False, True):

@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any
 
 from geartrain.common.cache import IdentityKey, LRUCache
@@ -51,6 +52,7 @@ class OpCost:
     lookup: EmbeddingLookup | None = None
 
 
+@lru_cache(maxsize=8192)
 def kernel_op_cost(kernel: Kernel, samples: float) -> OpCost:
     """Return a kernel's cost at batch size `samples`, with the same key as the executed operator."""
     shapes = tuple(tuple(round(fixed + samples * per_sample) for fixed, per_sample in shape) for shape in kernel.shapes)
