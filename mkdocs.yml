@@ -58,6 +58,7 @@ nav:
   - Read a report: report.md
   - Strategies: strategies.md
   - Tensor, context and expert parallelism: splitting.md
+  - Tested architectures: architectures.md
   - Compression: compression.md
   - Choose a strategy: choose-a-strategy.md
   - Write a strategy: write-a-strategy.md

@@ -105,6 +105,10 @@ ARCHITECTURES = {
         Architecture("bart", "encoder-decoder", {**_MLP, **_BART}),
         Architecture("vit", "vision", {**_MLP, "image_size": IMAGE_SIZE, "patch_size": 8, "num_labels": NUM_CLASSES}),
         Architecture("timm/vit_tiny_patch16_224", "vision", {**_PATCHES, "depth": 2, "num_heads": 4}),
-        Architecture("timm/convnext_tiny", "vision", {"depths": (1, 1, 1, 1), "dims": (8, 8, 16, 16), "patch_size": 2}),
+        Architecture(
+            "timm/convnext_tiny",
+            "vision",
+            {"depths": (1, 1, 1, 1), "dims": (8, 8, 16, 16), "patch_size": 1, "ls_init_value": 0.5},
+        ),
     )
 }

@@ -135,9 +135,9 @@ class _SplitPlanner:
 
     def _note(self, names: Iterable[str], remark: str) -> None:
         """Add a note, writing the indices of repeated blocks as `*` so that they share one."""
-        patterns = [re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name, count=1) for name in names]
+        patterns = list(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name, count=1) for name in names))
         parents = ["", *(name.rpartition(".")[0] for name in patterns[:-1])]
-        listed = dict.fromkeys(name.removeprefix(f"{parent}.") for name, parent in zip(patterns, parents, strict=True))
+        listed = (name.removeprefix(f"{parent}.") for name, parent in zip(patterns, parents, strict=True))
         self._notes[f"{', '.join(listed)}: {remark}"] = None
 
     def _pairs_by_block(self) -> dict[str, list[TPPair]]:

@@ -1,0 +1,125 @@
+"""Trains Transformers and timm models with every exact strategy, and compares the result with a plain PyTorch loop.
+
+The table in docs/architectures.md is the expected outcome of each case. To regenerate its rows, run
+`python -m tests.test_architectures [ARCHITECTURE ...]`.
+"""
+
+import functools
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import geartrain as gt
+from geartrain.common.errors import StrategyError
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+from tests.architectures import ARCHITECTURES
+from tests.plain_loop import grouped_adamw, train_plain, warmup_decay
+
+PAGE = Path(__file__).parents[1] / "docs" / "architectures.md"
+STEPS, BATCH, MAX_GRAD_NORM = 3, 4, 0.5
+STRATEGIES = {
+    "single": 1,
+    "ddp": 2,
+    "fsdp": 2,
+    "hsdp:dp_shard=2": 4,
+    "zero1": 2,
+    "zero2": 2,
+    "zero3": 2,
+    "tensor_parallel:tp=2": 2,
+    "pipeline:pp=2": 2,
+    "megatron:tp=2": 2,
+    "parallel:cp=2": 2,
+    "spp": 2,
+    "parameter_server": 2,
+    "pbox": 2,
+    "peer_to_peer": 2,
+    "dear": 2,
+    "mg_wfbp": 2,
+    "switchml": 2,
+}
+"""The number of workers for each strategy."""
+
+
+@functools.cache
+def plain_result(architecture_name):
+    architecture = ARCHITECTURES[architecture_name]
+    model, batches = architecture.build(), DataLoader(architecture.samples(STEPS * BATCH), BATCH)
+    losses = train_plain(model, batches, architecture.loss, grouped_adamw, warmup_decay, MAX_GRAD_NORM)
+    return losses, model.state_dict()
+
+
+def architecture_task(name, **options):
+    architecture = ARCHITECTURES[name]
+    parts = {"model": architecture.build, "train_data": architecture.samples(STEPS * BATCH), "loss": architecture.loss}
+    recipe = {"optimizer": grouped_adamw, "lr_scheduler": warmup_decay, "max_grad_norm": MAX_GRAD_NORM}
+    return gt.Task(**parts | recipe | options, shuffle=False)
+
+
+def train(task, strategy, workers, engine="simulated"):
+    cluster = "ethernet-10g" if engine == "simulated" else "local"
+    return gt.train(task, strategy=strategy, workers=workers, batch=BATCH, steps=STEPS, engine=engine, cluster=cluster)
+
+
+def assert_equals_plain_loop(result, name):
+    losses, weights = plain_result(name)
+    assert list(result.losses.values()) == pytest.approx(losses, rel=2e-5)
+    torch.testing.assert_close(result.model.state_dict(), weights, rtol=0, atol=1e-5)  # weights move by about 2e-2
+
+
+def outcome(name, strategy):
+    """Return the table's cell. A wrong result raises, and so does any failure after the workers have started."""
+    try:
+        result = train(architecture_task(name), strategy, STRATEGIES[strategy])
+    except StrategyError as error:
+        print(f"{name} with {strategy}: {error}")
+        return "rejected"
+    assert_equals_plain_loop(result, name)
+    return "partial" if any("left unsplit" in note for note in result.notes) else "equal"
+
+
+def read_table():
+    lines = [line for line in PAGE.read_text().splitlines() if line.startswith("| ")]
+    header, *rows = ([cell.strip(" `") for cell in line.strip("|").split("|")] for line in lines)
+    return {row[0]: dict(zip(header[2:], row[2:], strict=True)) for row in rows}
+
+
+def write_table(table):
+    rows = [["Model", "Kind", *(f"`{strategy}`" for strategy in STRATEGIES)]]
+    rows += [[f"`{name}`", item.family, *table[name].values()] for name, item in ARCHITECTURES.items() if name in table]
+    header, *lines = (f"| {' | '.join(row)} |\n" for row in rows)
+    PAGE.write_text("".join([PAGE.read_text().partition("| Model")[0], header, "|---" * len(rows[0]) + "|\n", *lines]))
+
+
+def case(name, strategy):
+    """Leave most cases of FSDP's variants and of context parallelism, half of the total time, to `make slow`."""
+    if name.startswith("timm/"):
+        return pytest.param(name, strategy, marks=pytest.mark.cuda_build)
+    is_slow = name != "llama" and strategy.startswith(("hsdp", "zero", "parallel"))
+    return pytest.param(name, strategy, marks=pytest.mark.slow if is_slow else pytest.mark.matrix)
+
+
+@pytest.mark.parametrize(("name", "strategy"), [case(name, text) for name in ARCHITECTURES for text in STRATEGIES])
+def test_outcome_is_the_documented_one(name, strategy):
+    pytest.importorskip("timm" if name.startswith("timm/") else "transformers")
+    assert outcome(name, strategy) == read_table()[name][strategy]
+
+
+def test_every_exact_strategy_is_covered():
+    exact = {entry.kind for entry in STRATEGY_REGISTRY.values() if entry.kind.effect == "exact"}
+    assert {type(parse(strategy)) for strategy in STRATEGIES} == exact
+
+
+def test_main_strategies_accept_most_models():
+    table = read_table()
+    assert {table[name][strategy] for name in ARCHITECTURES for strategy in ("ddp", "fsdp")} == {"equal"}
+    for strategy in ("tensor_parallel:tp=2", "pipeline:pp=2"):
+        cells = [table[name][strategy] for name, item in ARCHITECTURES.items() if item.family == "decoder"]
+        assert cells.count("rejected") <= len(cells) / 5
+
+
+if __name__ == "__main__":
+    for model_name in sys.argv[1:] or ARCHITECTURES:
+        write_table(read_table() | {model_name: {text: outcome(model_name, text) for text in STRATEGIES}})
