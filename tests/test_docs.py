@@ -274,6 +274,14 @@ def test_cluster_snippets_match_example_files():
     assert parse_cluster(blocks[0]).name == "slow-device"
 
 
+def test_architecture_paths_exist():
+    for paragraph in prose(PAGES["architecture.md"]).split("\n\n"):
+        table_folder = re.match(r"\| \w+ in `([\w/]+)`.*", paragraph)
+        base = ROOT / "geartrain" / (table_folder[1] if table_folder else "")
+        for path in re.findall(r"`([\w/]+(?:/|\.py))`", paragraph[table_folder.end() if table_folder else 0 :]):
+            assert (base / path).exists() or (ROOT / path).exists(), path
+
+
 def test_index_links_every_page():
     assert set(LINK.findall(PAGES["index.md"])) >= {page for page in PAGES if page not in ("README.md", "index.md")}
 

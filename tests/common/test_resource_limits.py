@@ -32,7 +32,6 @@ def test_too_many_ranks_raise(count, simulated, words, monkeypatch):
 def test_free_memory_respects_cgroup_limits(monkeypatch):
     """Simulates a container with a 1 GiB limit and 0.5 GiB in use, partly for reclaimable page cache."""
     told = {
-        "/proc/meminfo": ["MemTotal: 99999999 kB", "MemAvailable: 8388608 kB"],
         "/proc/self/cgroup": ["0::/user/job"],
         "/sys/fs/cgroup/user/job/memory.max": ["max"],
         "/sys/fs/cgroup/user/memory.max": [str(2**30)],
@@ -40,6 +39,7 @@ def test_free_memory_respects_cgroup_limits(monkeypatch):
         "/sys/fs/cgroup/user/memory.stat": ["anon 5", f"inactive_file {2**28}"],
     }
     monkeypatch.setattr(resource_limits, "_read_lines", lambda path: told.get(str(path), []))
+    monkeypatch.setattr(resource_limits, "host_memory", lambda: (2**36, 2**33))
     assert free_memory() == 2**30 - 2**29 + 2**28
     told["/proc/self/cgroup"] = []
     assert free_memory() == 2**33

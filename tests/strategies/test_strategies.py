@@ -66,22 +66,21 @@ def test_single_rejects_several_workers():
         parse("single").cost(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
 
 
-@pytest.mark.parametrize(
-    ("text", "kind"),
-    [
-        ("parameter_server", torch.optim.Adafactor),
-        ("peer_to_peer", torch.optim.Adafactor),
-        ("parameter_server", torch.optim.LBFGS),
-        ("parameter_server:partition=tensors", torch.optim.LBFGS),
-    ],
-)
-def test_flat_shards_reject_non_elementwise_optimizers(text, kind):
-    with pytest.raises(StrategyError, match=f"{kind.__name__} does not update element by element"):
-        run(SimulatedEngine(), StepRunner(parse(text), WithOptimizer(kind), 1, 8), 2)
+@pytest.mark.parametrize("text", ["parameter_server:servers=2", "peer_to_peer"])
+def test_flat_shards_reject_non_elementwise_optimizers(text):
+    with pytest.raises(StrategyError, match="Adafactor does not update element by element"):
+        run(SimulatedEngine(), StepRunner(parse(text), WithOptimizer(torch.optim.Adafactor), 1, 8), 2)
 
 
-def test_per_tensor_partition_supports_adafactor():
-    strategy, task = parse("parameter_server:servers=2,partition=tensors"), WithOptimizer(torch.optim.Adafactor)
+@pytest.mark.parametrize("text", ["parameter_server", "parameter_server:partition=tensors"])
+def test_servers_reject_lbfgs(text):
+    with pytest.raises(StrategyError, match="LBFGS evaluates the loss several times"):
+        run(SimulatedEngine(), StepRunner(parse(text), WithOptimizer(torch.optim.LBFGS), 1, 8), 2)
+
+
+@pytest.mark.parametrize("text", ["parameter_server", "parameter_server:servers=2,partition=tensors"])
+def test_per_tensor_partition_supports_adafactor(text):
+    strategy, task = parse(text), WithOptimizer(torch.optim.Adafactor)
     served = run(SimulatedEngine(), StepRunner(strategy, task, 2, 8), 2).results[0]["weights"]
     plain = run(SimulatedEngine(), StepRunner(parse("synchronous"), task, 2, 8), 2).results[0]["weights"]
     assert all(torch.equal(a, b) for a, b in zip(served, plain, strict=True))

@@ -40,7 +40,7 @@ class PeriodicSchedule(SyncSchedule):
         delay: steps, from 0 to `period`, so that one exchange is in flight at most.
 
     Example:
-        >>> [step for step in range(12) if PeriodicSchedule(period=4, start=2).due(step)]
+        >>> [step for step in range(12) if PeriodicSchedule(period=4, start=2).should_start(step)]
         [6, 10]
     """
 

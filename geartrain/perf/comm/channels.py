@@ -70,8 +70,10 @@ def build_channel_pattern(kind: str, algorithm: str, nodes: tuple[int, ...], roo
 
     Example:
         >>> two_nodes = build_channel_pattern("all_reduce", "double_tree", (0, 0, 1, 1))
-        >>> two_nodes.outer, two_nodes.inner, int(two_nodes.numels(20).sum())  # 2 x 20 in each node and between them
-        (2, 2, 120)
+        >>> two_nodes.inter_node_hops, two_nodes.intra_node_hops
+        (2, 2)
+        >>> int(two_nodes.numels(20).sum())  # 2 x 20 in each node and between them
+        120
     """
     if algorithm not in CHANNEL_ALGORITHMS.get(kind, {}):
         raise UnknownNameError(f"algorithm of {kind} over channels", algorithm, CHANNEL_ALGORITHMS.get(kind, ()))

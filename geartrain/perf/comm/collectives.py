@@ -131,7 +131,7 @@ def plan_collective(
         segment_size: Segment size of pipelined algorithms, in bytes.
 
     Example:
-        >>> plan = plan_collective("all_reduce", 4, 40, element=4, algorithm="ring")
+        >>> plan = plan_collective("all_reduce", 4, 40, element_size=4, algorithm="ring")
         >>> plan.latency_terms, plan.sent, sum(plan.sent)
         (6, (60, 64, 60, 56), 240)
     """

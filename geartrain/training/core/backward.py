@@ -59,7 +59,8 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
 
 def weighted_backward(loss: Tensor, weight: float) -> None:
     """Accumulate the gradient of `weight * loss` into the parameters."""
-    run_backward(loss, torch.full_like(loss, weight))
+    # Simulations treat `ones_like` as the free seed of a plain `loss.backward()`; `full_like` costs a kernel.
+    run_backward(loss, torch.ones_like(loss) if weight == 1 else torch.full_like(loss, weight))
 
 
 def is_nonfinite(nonfinite_flag: Tensor) -> bool:

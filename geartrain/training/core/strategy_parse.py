@@ -6,7 +6,7 @@ without a unit is an error.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import MISSING
 from typing import Any, TypeVar
 
@@ -18,6 +18,7 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_option_value
 
 _StrategyT = TypeVar("_StrategyT", bound=Strategy)
+_VALUE_PARSERS: dict[type, Callable[[str], Any]] = {int: parse_int, float: parse_float, Strategy: str}
 
 
 def split_strategy_list(text: str) -> list[str]:
@@ -74,7 +75,7 @@ def _parse_option_value(name: str, key: str, raw_value: Any, option_type: Option
             return {str(choice): choice for choice in option_type.choices}[text]
         if option_type.type is bool:
             return {"true": True, "false": False}[text.lower()]
-        return {int: parse_int, float: parse_float, Strategy: str}.get(option_type.type, option_type.type)(text)
+        return _VALUE_PARSERS.get(option_type.type, option_type.type)(text)
     except UnitError as error:
         raise StrategyError(f"{name}: {key}={raw_value!r} does not fit. {error}") from error
     except (KeyError, ValueError) as error:

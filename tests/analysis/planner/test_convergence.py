@@ -22,7 +22,12 @@ def row(strategy, ranks, steps, reached=True, cluster="local", error=None):
 
 
 def folder(path, rows, **asked):
-    grid = {"format": FORMAT, "asked": {"task": "digits", "target_loss": 0.5, **asked}, "cells": {"a": {"batch": 64}}}
+    grid = {
+        "format": FORMAT,
+        "asked": {"task": "digits", "target_loss": 0.5, **asked},
+        "cells": {"a": {"batch": 64}},
+        "files": {},
+    }
     (path / "grid.json").write_bytes(checksummed_json(grid))
     if rows is not None:
         (path / "compare.json").write_text(json.dumps(rows))

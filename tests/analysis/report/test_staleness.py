@@ -12,7 +12,7 @@ from tests.analysis.report.html_helpers import figure_html
 def run_with_steps(path, rows):
     path.mkdir(exist_ok=True)
     (path / RUN_FILE).write_text(json.dumps({"summary": {"strategy": "async_sgd", "ranks": 2}}))
-    (path / STEPS_FILE).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (path / STEPS_FILE).write_text("".join(json.dumps({"begin": 0.0, "end": 1.0, **row}) + "\n" for row in rows))
     return read_run(path)
 
 

@@ -13,13 +13,13 @@ NETWORKS = {
 BULK, PER_TENSOR, MERGED = "synchronous:bucket_size=none,overlap=false", "synchronous:bucket_size=1B", "mg_wfbp"
 
 
-def samples_per_second(strategy, wire, gpus, workload, share, alone):
+def samples_per_second(strategy, wire, gpus, workload, share, single_throughput):
     """Return the predicted throughput of a strategy on one of the survey's networks."""
     rate, latency, launch = NETWORKS[wire]
     topology = {"link": {"bandwidth": rate, "latency": latency}}
     cluster = {"base": "ethernet-10g", "topology": topology, "collectives": {"launch_overhead": launch}}
-    setting = {"cluster": cluster, "workload": workload, "ranks": gpus, "batch": gpus * share, "alone": alone}
-    return throughput(strategy=strategy, **setting)
+    setting = {"cluster": cluster, "workload": workload, "ranks": gpus, "batch": gpus * share}
+    return throughput(strategy=strategy, single_throughput=single_throughput, **setting)
 
 
 @pytest.mark.parametrize("gpus", [16, 32])

@@ -110,7 +110,8 @@ def list_schedule(times: MicrobatchTimes, num_microbatches: int) -> PipelineTime
     """Build and time a pipeline schedule by list scheduling (SPP's PE).
 
     Example:
-        >>> times = MicrobatchTimes(forward=(1, 1), backward=(2, 2), channels=(ChannelTimes(0.5, 0.5),), sums=(0, 0))
+        >>> channels = (ChannelTimes(0.5, 0.5),)
+        >>> times = MicrobatchTimes(forward=(1, 1), backward=(2, 2), channels=channels, all_reduce_times=(0, 0))
         >>> list_schedule(times, 4).total
         16.0
     """

@@ -43,7 +43,7 @@ class StagePlan:
 
     Example:
         >>> plan = parse_plan("2@0/1@1+2")
-        >>> plan.pieces, plan.stage_of(2), str(plan)
+        >>> plan.chunks, plan.stage_of(2), str(plan)
         ((range(0, 2), range(2, 3)), 1, '2@0/1@1+2')
     """
 

@@ -106,7 +106,7 @@ def merge_layers(comm_times: Sequence[float], latency: float, min_seconds: float
         latency: Seconds for a nearly empty message.
 
     Example:
-        >>> merge_layers([1.5, 1.5, 30, 1.5, 11, 1.5], start=1, least=10)
+        >>> merge_layers([1.5, 1.5, 30, 1.5, 11, 1.5], latency=1, min_seconds=10)
         [[0, 1, 2], [3, 4, 5]]
     """
     groups: LayerSchedule = []
