@@ -10,8 +10,9 @@ from typing import Any
 
 from geartrain.analysis.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.errors import ConfigurationError, ScriptError
+from geartrain.common.flag_names import use_argument_names
 from geartrain.common.resource_limits import check_ranks
-from geartrain.common.write import check_writable
+from geartrain.common.write import check_new_files
 from geartrain.perf.trace.breakdown import RunBreakdown, break_down_run
 from geartrain.perf.trace.files import pretty_json, write_trace
 from geartrain.perf.trace.log import RunRecord
@@ -71,14 +72,22 @@ class ScriptRun(Result):
     def to_html(self) -> str:
         return render_result_page("Where the time of the script went", self.display_items())
 
-    def trace(self, file: str | Path) -> Path:
+    def trace(self, file: str | Path, *, overwrite: bool = False) -> Path:
         """Write a timeline (.json or .json.gz) for https://ui.perfetto.dev and return its path."""
+        with use_argument_names():
+            check_new_files([Path(file)], overwrite)
         write_trace(file, self.record, self.time_breakdown)
         return Path(file)
 
 
 def check_script(
-    script: str | Path, ranks: int, *, trace: Path | None = None, module: bool = False, simulated: bool = False
+    script: str | Path,
+    ranks: int,
+    *,
+    trace: Path | None = None,
+    overwrite: bool = False,
+    module: bool = False,
+    simulated: bool = False,
 ) -> None:
     """Raise `ConfigurationError` if the script is missing, `ranks` is invalid, or `trace` is not writable."""
     if not module and not Path(script).is_file():
@@ -87,4 +96,6 @@ def check_script(
         raise ConfigurationError(f"--ranks {ranks}: a run needs at least 1 rank")
     check_ranks(ranks, simulated=simulated)
     if trace:
-        check_writable(trace)
+        check_new_files([trace], overwrite)
+    elif overwrite:
+        raise ConfigurationError("--overwrite has no effect without --trace")

@@ -273,6 +273,7 @@ def simulate(
     ] = "local",
     ranks: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
     trace: Trace = None,
+    overwrite: OverwriteFlag = False,
     compute: Annotated[
         str,
         typer.Option(
@@ -316,6 +317,7 @@ def simulate(
             module=module,
             fake_cuda=fake_cuda,
             trace=trace,
+            overwrite=overwrite,
             as_json=as_json,
         )
     )
@@ -339,6 +341,7 @@ def emulate(
     ] = "ethernet-1g",
     ranks: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
     trace: Trace = None,
+    overwrite: OverwriteFlag = False,
     compute: Annotated[
         str | None,
         typer.Option(
@@ -374,6 +377,7 @@ def emulate(
             clean=clean,
             timeout=timeout,
             trace=trace,
+            overwrite=overwrite,
             as_json=as_json,
         )
     )
@@ -397,6 +401,7 @@ def run(
         ),
     ] = None,
     trace: Trace = None,
+    overwrite: OverwriteFlag = False,
     module: Module = False,
     timeout: Timeout = None,
     max_restarts: MaxRestarts = 0,
@@ -412,6 +417,7 @@ def run(
             ranks=ranks,
             module=module,
             trace=trace,
+            overwrite=overwrite,
             timeout=timeout,
             max_restarts=max_restarts,
             as_json=as_json,
@@ -513,11 +519,12 @@ def export(
             show_default=False,
         ),
     ],
+    overwrite: OverwriteFlag = False,
 ) -> None:
     """Send finished runs to an experiment tracker, or write them as tables. Prints their names."""
     from geartrain.api.integrations import trackers
 
-    for name in trackers.export(folders, to):
+    for name in trackers.export(folders, to, overwrite=overwrite):
         typer.echo(name)
 
 

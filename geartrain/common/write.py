@@ -42,7 +42,7 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
                     file.write(content)
                     file.flush()
                     os.fsync(file.fileno())
-                Path(name).chmod(0o666 & ~_umask())
+                set_default_permissions(Path(name))
         for target, temp_path in temporary.items():
             with report_write_errors(target):
                 temp_path.replace(target)
@@ -216,6 +216,11 @@ def _lock_holder(holder_file: Path) -> str:
         return holder_file.read_text(encoding="utf-8", errors="replace")[:100]
     except OSError:
         return "unknown process"
+
+
+def set_default_permissions(path: Path) -> None:
+    """Give a file that was created as a private temporary file the permissions of an ordinary new file."""
+    path.chmod(0o666 & ~_umask())
 
 
 def _umask() -> int:

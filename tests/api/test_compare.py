@@ -76,7 +76,7 @@ def test_resume_reuses_finished_runs(tmp_path):
     first = gt.compare(**asked, out=tmp_path)
     second = gt.compare(**asked, out=tmp_path, resume=True)
     assert second.results[0].from_cache and second.results[0].mean == first.results[0].mean
-    assert "<h2>Run details</h2>" in second.report(tmp_path / "page.html").read_text()
+    assert "<h2>Run details</h2>" in second.report(tmp_path / "page.html", overwrite=True).read_text()
     with pytest.raises(ConfigurationError, match="has another configuration"):
         gt.compare(**{**asked, "workers": 3}, out=tmp_path, resume=True)
 

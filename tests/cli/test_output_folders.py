@@ -1,5 +1,6 @@
 """No command replaces results without being asked to, or changes anything outside its output folder."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -8,7 +9,8 @@ from typer.testing import CliRunner
 
 import geartrain as gt
 from geartrain.cli.app import app
-from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.common.errors import ConfigurationError, OutputError, TaskError
+from geartrain.training.checkpoint.shared_state import SharedStateWriter
 
 COMPARE = "compare --task digits --cluster ethernet-1g --ranks 2 --strategies synchronous --jobs 1"
 RUN = "synchronous--ethernet-1g--2"
@@ -47,11 +49,13 @@ def out(finished, tmp_path, monkeypatch):
         "validate --only network --out out",
         f"report out/{RUN} --out out/index.html",
         "calibrate --out out/plan.toml",
+        "export out --to csv:out",
+        *(f"{name} --trace out/index.html out/plan.toml" for name in ("run", "simulate", "emulate --cluster local")),
         "calibrate --profile out/validation.json",
     ],
 )
 def test_results_are_not_replaced_by_default(out, command):
-    for name in ("plan.toml", "index.html", "validation.json"):
+    for name in ("plan.toml", "index.html", "validation.json", "steps.csv"):
         (out / name).write_text("earlier")
     before = contents(out)
     with pytest.raises(TaskError, match="--overwrite"):
@@ -95,3 +99,54 @@ def test_symbolic_links_are_not_followed(out, tmp_path, name, command):
 def test_exported_runs_have_distinct_names(out):
     shutil.copytree(out, "again")
     assert run("export out again --to csv:tables").split() == [f"out/{RUN}", f"again/{RUN}"]
+
+
+def test_exports_and_reports_replace_files_on_request():
+    prediction = gt.predict(task="digits", cluster="ethernet-1g", workers=2)
+    for name, write in {
+        "runs.csv": lambda **options: gt.export("out", "csv:.", **options),
+        "report.html": prediction.report,
+    }.items():
+        Path(name).write_text("earlier")
+        with pytest.raises(TaskError, match="overwrite=True"):
+            write()
+        write(overwrite=True)
+        assert Path(name).read_text() != "earlier"
+
+
+def test_step_count_includes_the_steps_before_resizing():
+    (result,) = json.loads(run("compare --resume out --ranks 1 --jobs 1 --json"))
+    assert result["steps"] == 3
+
+
+def train(steps):
+    options = {"engine": "simulated", "cluster": "ethernet-1g", "evaluate": False, "checkpoint_every": 1}
+    return gt.train("digits", steps=steps, out="trained", resume=True, **options)
+
+
+def test_misnamed_checkpoint_deletes_nothing():
+    train(2)
+    Path("trained/checkpoints/step-00000001").rename("trained/checkpoints/step-00000003")
+    before = contents("trained")
+    with pytest.raises(ConfigurationError, match="rename it to step-00000001"):
+        train(4)
+    assert contents("trained") == before
+
+
+def test_checkpoint_without_metadata_is_reported_and_replaced():
+    train(2)
+    Path("trained/checkpoints/step-00000002/checkpoint.json").unlink()
+    result = train(2)
+    assert result.resumed_from == 1 and "checkpoint.json" in result.notes[0]
+
+
+def test_training_keeps_other_folders_and_writes_ordinary_files():
+    Path("trained/.model-backup").mkdir(parents=True)
+    train(1)
+    assert Path("trained/.model-backup").exists()
+    assert len({path.stat().st_mode for path in contents("trained")}) == 1
+
+
+def test_folder_deleted_while_saving_is_an_output_error():
+    with pytest.raises(OutputError, match="during a run"):
+        SharedStateWriter(Path("deleted"), 1, {}).write([0, 1])

@@ -372,7 +372,7 @@ def _build_result(
     return CellResult(
         cell=cell,
         engine=grid.engine_name,
-        steps=len(finished),
+        steps=finished[-1] + 1 if finished else 0,  # the log of a resumed run may lack the earlier steps
         lost=record.lost if record else {},
         mean=mean,
         final_loss=_global_loss(breakdown, finished[-1]) if finished else None,

@@ -16,7 +16,7 @@ from rich.table import Table
 from geartrain.analysis.report.rendering import render_template
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.flag_names import flags_to_arguments, use_argument_names
-from geartrain.common.write import output_folder, write_files_atomically, write_into
+from geartrain.common.write import check_new_files, output_folder, write_files_atomically, write_into
 from geartrain.perf.trace.text import print_full_width
 
 if TYPE_CHECKING:
@@ -95,11 +95,13 @@ class Result(ABC):
             write_into(path, files)
         return path
 
-    def report(self, file: str | Path = "report.html") -> Path:
+    def report(self, file: str | Path = "report.html", *, overwrite: bool = False) -> Path:
         """Write this result as an HTML page and return its path. Raises `TaskError` if `file` is a folder."""
         path = Path(file)
         if path.is_dir():
             raise TaskError(f"report({str(file)!r}): this is a folder; give a file, like {str(path / 'report.html')!r}")
+        with use_argument_names():
+            check_new_files([path], overwrite)
         write_files_atomically({path: self.to_html().encode()})
         return path
 

@@ -79,7 +79,9 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
         return FigureView(
             title, f"Engine {run.engine or 'unknown'} does not measure single links, or nothing was sent."
         )
-    links, steps = sorted(run.link_bytes.items(), key=lambda item: -item[1]), max(run.steps, 1)
+    # After resuming with other workers, the log and its byte counts start at a later step.
+    first_step = min((row["step"] for row in step_rows(run.folder)), default=0) if run.folder else 0
+    links, steps = sorted(run.link_bytes.items(), key=lambda item: -item[1]), max(run.steps - first_step, 1)
     bars = [
         (name, nbytes / steps, f"{name}\n{format_size(nbytes / steps)} per step, {format_size(nbytes)} in total")
         for name, nbytes in links[:MAX_LINKS]

@@ -15,7 +15,8 @@ from typing import Any
 from geartrain.analysis.report.result import as_csv
 from geartrain.analysis.report.run_loader import SavedRun, corruption_warnings, read_runs, step_rows
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
-from geartrain.common.write import make_folder, write_files_atomically
+from geartrain.common.flag_names import use_argument_names
+from geartrain.common.write import check_new_files, make_folder, write_files_atomically
 
 Row = dict[str, Any]
 
@@ -40,13 +41,15 @@ class ExportedRun:
     steps: Sequence[Row]
 
 
-def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
+def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bool = False) -> list[str]:
     """Export finished runs to an experiment tracker or to table files, and return their names.
 
     Args:
         folders: Output folders of `compare`.
         to: "tensorboard:FOLDER", "wandb:PROJECT", "mlflow:EXPERIMENT", "csv:FOLDER" or "parquet:FOLDER". Trackers are
             configured by their usual environment variables, such as WANDB_MODE and MLFLOW_TRACKING_URI.
+        overwrite: Replace earlier tables, or the TensorBoard events of runs with the same names. The other trackers
+            always add new runs.
 
     Example:
         geartrain.compare(task="digits", workers=2, out="runs")
@@ -67,8 +70,23 @@ def export(folders: str | Path | Sequence[str | Path], to: str) -> list[str]:
     if not saved:
         raise ConfigurationError("none of these runs has left files that could be sent")
     runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _distinct_names(saved), strict=True)]
+    if overwrite and _TARGET_PLACEHOLDERS[kind] != "FOLDER":
+        raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
+    earlier = _earlier_files(kind, Path(target), runs)
+    with use_argument_names():
+        check_new_files(earlier, overwrite)
     TRACKERS[kind](runs, target)
+    if kind == "tensorboard":  # it would draw old and new events as one curve
+        for path in earlier:
+            path.unlink()
     return [run.name for run in runs]
+
+
+def _earlier_files(kind: str, folder: Path, runs: Sequence[ExportedRun]) -> list[Path]:
+    """Return the existing files that an export of `runs` would replace."""
+    if kind == "tensorboard":
+        return [path for run in runs for path in (folder / run.name).glob("events.out.tfevents.*")]
+    return [path for name in _tables([]) for path in folder.glob(f"{name}.{kind}")]
 
 
 def _distinct_names(folders: Iterable[Path]) -> list[str]:

@@ -24,6 +24,7 @@ def emulate(
     clean: bool,
     timeout: str | None,
     trace: Path | None,
+    overwrite: bool,
     as_json: bool,
 ) -> int:
     """Run a script in network namespaces with throttled links, print a summary, and return the exit code."""
@@ -33,7 +34,7 @@ def emulate(
             return 0
     if script is None:
         raise ConfigurationError("give a SCRIPT to run, or --clean to remove what crashed runs have left")
-    check_script(script, ranks, trace=trace)
+    check_script(script, ranks, trace=trace, overwrite=overwrite)
     from geartrain.engines.emulated.engine import emulate_script
     from geartrain.engines.emulated.spawn import StartMethod
     from geartrain.engines.launch.local import parse_timeout

@@ -32,10 +32,11 @@ def simulate(
     module: bool,
     fake_cuda: bool,
     trace: Path | None,
+    overwrite: bool,
     as_json: bool,
 ) -> int:
     """Run a script in virtual time, print a summary, and return the exit code."""
-    check_script(script, ranks, trace=trace, module=module, simulated=True)
+    check_script(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
     from geartrain.cli.startup import load_torch
     from geartrain.perf.cluster import load_cluster
     from geartrain.perf.compute.parsing import parse_compute
@@ -70,6 +71,7 @@ def run(
     ranks: int | None,
     module: bool,
     trace: Path | None,
+    overwrite: bool,
     timeout: str | None,
     max_restarts: int,
     as_json: bool,
@@ -85,7 +87,7 @@ def run(
 
     launch = detect_launcher() if is_multiprocess_launch() else None
     ranks = ranks if ranks is not None else launch.size if launch else DEFAULT_RANKS
-    return run_on_leader(lambda: _run(script, args, ranks, module, trace, timeout, max_restarts, as_json))
+    return run_on_leader(lambda: _run(script, args, ranks, module, trace, overwrite, timeout, max_restarts, as_json))
 
 
 def _run(
@@ -94,11 +96,12 @@ def _run(
     ranks: int,
     module: bool,
     trace: Path | None,
+    overwrite: bool,
     timeout: str | None,
     max_restarts: int,
     as_json: bool,
 ) -> int:
-    check_script(script, ranks, trace=trace, module=module)
+    check_script(script, ranks, trace=trace, overwrite=overwrite, module=module)
     from geartrain.engines.launch.local import parse_timeout
     from geartrain.engines.real.engine import launch_script
 

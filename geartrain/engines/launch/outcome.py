@@ -14,6 +14,9 @@ from geartrain.engines.launch.rank_process import EARLY_EXIT_CODE, NOT_STARTED, 
 from geartrain.engines.launch.watchdog.verdict import HangVerdict
 from geartrain.perf.trace.log import RankLog, RunRecord
 
+_UNKNOWN_EXIT_CODE = 255
+"""The exit code that `multiprocessing` reports for the children of a fork server that died."""
+
 
 @dataclass
 class LaunchOutcome:
@@ -84,6 +87,8 @@ class LaunchOutcome:
         if report is not None and report.failure is not None:
             _raise_failure(report.failure, rank, step, where, during)
         if report is not None and report.status == "stopped" and report.signal == signal.SIGINT:
+            if _UNKNOWN_EXIT_CODE in self.failed.values():  # PyTorch also sends SIGINT when a rank's parent dies
+                raise RankFailed(f"the process that started the ranks was killed{during}", rank=rank, step=step)
             self.interrupted = "SIGINT"
             return
         text = self._describe_exit(rank, self.failed.get(rank))

@@ -126,7 +126,7 @@ def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
 
 def list_checkpoints(folder: Path) -> list[Path]:
     """Return the complete checkpoints in `folder`, oldest first."""
-    candidates = [path for path in folder.glob("step-*") if (path / METADATA_FILE).is_file()]
+    candidates = [path for path in folder.glob("step-*") if path.is_dir()]
     return sorted(path for path in candidates if path.name.removeprefix("step-").isdecimal())
 
 
@@ -136,10 +136,17 @@ def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ..
     problems: list[str] = []
     for path in reversed(list_checkpoints(folder)):
         try:
-            read_checkpoint_metadata(path).verify_checksums()
+            metadata = read_checkpoint_metadata(path)
+            metadata.verify_checksums()
         except ConfigurationError as error:
             problems.append(str(error).splitlines()[0])
             continue
+        if path != (expected := checkpoint_path(folder, metadata.step)):
+            # Resuming deletes later checkpoints by their names, which could include this one and better ones.
+            raise ConfigurationError(
+                f"the checkpoint {str(path)!r} was saved after step {metadata.step}, which does not match its name\n"
+                f"  rename it to {expected.name}, or move it to another folder"
+            )
         return path, tuple(problems)
     return None, tuple(problems)
 
@@ -213,8 +220,7 @@ def _read_valid_log_segments(
                 rank_segments.append(load_log_segment(path.read_bytes()))
             except (OSError, ValueError):
                 return segments[::-1], (
-                    f"the log {str(path)!r} is damaged or gone: the first {step} steps are missing from times, bytes "
-                    "and the number of steps"
+                    f"the log {str(path)!r} is damaged or gone: the first {step} steps are missing from times and bytes"
                 )
         segments.append(rank_segments)
     return segments[::-1], None

@@ -14,7 +14,13 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from geartrain.common.errors import OutputError, RunError
-from geartrain.common.write import check_no_symlinks, make_folder, report_write_errors
+from geartrain.common.write import (
+    check_no_symlinks,
+    make_folder,
+    remove_outputs,
+    report_write_errors,
+    set_default_permissions,
+)
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.checkpoint.barrier import SaveBarrier
 from geartrain.training.checkpoint.serialization import report_invalid_state
@@ -91,13 +97,15 @@ def export_final_model(task: Task, seed: int, run_folder: Path) -> None:
         model = build_trained_model(task, seed, read_final_weights(run_folder / WEIGHTS_DIR))
     with staged_folder(run_folder / MODEL_DIR) as folder:
         save_model(task, model, folder)
+        for path in folder.glob("*.safetensors"):
+            set_default_permissions(path)
 
 
 @contextmanager
 def staged_folder(target: Path) -> Iterator[Path]:
     """Yield a new, uniquely named folder, which replaces `target` if the block succeeds."""
     check_no_symlinks(target)
-    for leftover in target.parent.glob(f".{target.name}-*"):  # of a killed run
+    for leftover in target.parent.glob(f".{target.name}-{'[0-9a-f]' * 12}"):  # of a killed run
         shutil.rmtree(leftover, ignore_errors=True)
     folder = target.absolute().with_name(f".{target.name}-{uuid.uuid4().hex[:12]}")
     make_folder(folder)
@@ -107,6 +115,5 @@ def staged_folder(target: Path) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
         raise
     with report_write_errors(target):
-        if target.exists():
-            shutil.rmtree(target)
+        remove_outputs(target.parent, [target.name])
         folder.rename(target)

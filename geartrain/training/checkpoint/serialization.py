@@ -18,7 +18,7 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.read import read_bytes
 from geartrain.common.tagged_json import dump_tagged_json, load_tagged_json
-from geartrain.common.write import report_write_errors, write_files_atomically
+from geartrain.common.write import report_write_errors, set_default_permissions, write_files_atomically
 
 STATE_FILE, TENSOR_FILE = "state.json", "state.safetensors"
 
@@ -54,6 +54,7 @@ def write_state(folder: Path, state: Mapping[str, Any]) -> None:
             save_file(tensors, folder / TENSOR_FILE)
         except SafetensorError as error:
             raise OSError(str(error)) from error
+        set_default_permissions(folder / TENSOR_FILE)
         with (folder / TENSOR_FILE).open("r+b") as file:
             os.fsync(file.fileno())
 

@@ -32,6 +32,7 @@ from torch.distributed.checkpoint.planner import SavePlan
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.distributed.tensor import DTensor
 
+from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.write import report_write_errors
 from geartrain.training.checkpoint.dcp_metadata import check_complete, read_dcp_metadata
 from geartrain.training.checkpoint.files import STAGING_DIR, rank_folder
@@ -113,7 +114,7 @@ class SharedStateWriter:
         """Write the shards that no lower rank has, and return the state with placeholders for the shared tensors."""
         stored: dict[str, str] = {}
         for rank in (rank for rank in workers if rank < self._rank):
-            for key, (offsets, digest) in read_state(self._staging_folder(rank))["shards"].items():
+            for key, (offsets, digest) in _read_staged(read_state, self._staging_folder(rank))["shards"].items():
                 if key in self._shards and self._shards[key][0] == offsets:
                     stored.setdefault(key, digest)
         owned = self._shards.keys() - stored.keys()
@@ -130,11 +131,11 @@ class SharedStateWriter:
     def merge(self, workers: Sequence[int]) -> None:
         """Combine the parts of all workers into one checkpoint."""
         parts = [self._staging_folder(rank) for rank in workers]
-        structure = _merge_structures([read_state(part)["structure"] for part in parts])
+        structure = _merge_structures([_read_staged(read_state, part)["structure"] for part in parts])
         write_state(self._folder / _STRUCTURE_DIR, structure)
         parts.append(self._folder / STAGING_DIR / "values")
         _write_part(parts[-1], max(workers) + 1, _map_tensors(structure, lambda *_: None), lambda _: True)
-        metadata = _merge_metadata([read_dcp_metadata(part) for part in parts])
+        metadata = _merge_metadata([_read_staged(read_dcp_metadata, part) for part in parts])
         with report_write_errors(self._folder):
             for file in [file for part in parts for file in part.glob("*.distcp")]:
                 file.rename(self._folder / file.name)
@@ -142,6 +143,15 @@ class SharedStateWriter:
             results = [WriteResult(index, info.length, info) for index, info in metadata.storage_data.items()]
             FileSystemWriter(self._folder).finish(metadata, [results])
             shutil.rmtree(self._folder / STAGING_DIR)
+
+
+def _read_staged(read: Callable[[Path], Any], folder: Path) -> Any:
+    """Read what a worker has just written. If that fails, the run's output is at fault and not the user's request."""
+    try:
+        return read(folder)
+    except ConfigurationError as error:
+        reason = str(error).splitlines()[0]
+        raise OutputError(f"{reason}\n  do not move, change or delete the output folder during a run") from error
 
 
 def _write_part(folder: Path, file_index: int, entries: dict[str, Any], include: Callable[[str], bool]) -> None:
