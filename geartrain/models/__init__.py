@@ -1,5 +1,6 @@
 """Model definitions and their workloads, which are traced on first use and cached per process."""
 
+import os
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from pathlib import Path
@@ -59,6 +60,8 @@ def get_workload(text: str) -> Workload:
 def _source_mtime(name: str) -> int:
     """Return the modification time in ns of the file in a workload name, or 0 if there is none."""
     path = Path(name.removeprefix(HF_PREFIX) if name.startswith(HF_PREFIX) else name.rpartition(":")[0])
+    if name.startswith(HF_PREFIX) and os.path.isdir(path):  # Path.is_dir raises for long names
+        path /= "config.json"
     return path.stat().st_mtime_ns if path.suffix in (".py", ".json") and path.is_file() else 0
 
 

@@ -85,6 +85,7 @@ def test_resume_with_more_steps_and_another_layout(tmp_path):
     first = train(strategy="fsdp", steps=3, out=tmp_path, resume=True)
     result = train(strategy="ddp", workers=3, batch=None, steps=5, out=tmp_path, resume=True)
     assert (result.resumed_from, result.batch) == (3, 8)
+    assert result.losses == pytest.approx(train_plain(5)[1], rel=1e-5)
     torch.testing.assert_close(load_file(tmp_path / "model" / "model.safetensors"), train_plain(5)[0].state_dict())
     with pytest.raises(OutputError, match="deleted or replaced"):
         first.save_model(tmp_path / "first")

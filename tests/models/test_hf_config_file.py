@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from geartrain.common.errors import TaskError, UnknownNameError
+from geartrain.models import get_workload
 from geartrain.models.hf import hf_workload
 from geartrain.models.tasks.causal_lm import CausalLM
 from tests.fuzzing.commands import QWEN2
@@ -72,3 +73,11 @@ def test_cached_model_is_found_by_name(load, tmp_path, monkeypatch):
     assert hf_workload("somebody/tiny").num_parameters == transformers.Qwen2ForCausalLM(config).num_parameters()
     with pytest.raises(UnknownNameError, match="no cached configuration of transformers is called 'somebody/tony'"):
         hf_workload("somebody/tony")
+
+
+def test_edited_config_in_a_folder_is_read_again(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps(QWEN2))
+    get_workload(f"hf:{tmp_path}")
+    (tmp_path / "config.json").write_text(json.dumps({**QWEN2, "hidden_size": "wide"}))
+    with pytest.raises(TaskError, match="hidden_size"):
+        get_workload(f"hf:{tmp_path}")

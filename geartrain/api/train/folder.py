@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Annotated
+
+from pydantic import BeforeValidator
 
 from geartrain.analysis.compare.cell import CHECKPOINT_DIR
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.read import read_json, validate_data
 from geartrain.common.write import output_folder
+from geartrain.perf.trace.files import MAX_RUN_FILE_BYTES
 from geartrain.training.checkpoint.files import (
     CheckpointMetadata,
     find_last_valid_checkpoint,
@@ -22,6 +29,8 @@ RESULT_FILE = "result.json"
 
 _RESULTS = (MODEL_DIR, WEIGHTS_DIR, RESULT_FILE)
 
+_Metric = Annotated[float, BeforeValidator(lambda value: math.nan if value is None else value)]  # JSON has no NaN
+
 
 @contextmanager
 def open_train_folder(out: Path | None, *, resume: bool, overwrite: bool) -> Iterator[Path]:
@@ -32,6 +41,32 @@ def open_train_folder(out: Path | None, *, resume: bool, overwrite: bool) -> Ite
         return
     with output_folder(out, (CHECKPOINT_DIR, *_RESULTS), resume=resume, overwrite=overwrite):
         yield out
+
+
+@dataclass(frozen=True)
+class TrainHistory:
+    """The entries of `RESULT_FILE` that a resumed run extends, by step."""
+
+    losses: dict[int, float] = field(default_factory=dict)
+    evaluations: dict[int, dict[str, _Metric]] = field(default_factory=dict)
+
+
+def read_history(folder: Path, start: CheckpointMetadata | None) -> tuple[TrainHistory, tuple[str, ...]]:
+    """Return the saved history up to the checkpoint `start`, and a note if it is damaged.
+
+    The checkpoint's own logs are not enough, because they are dropped when the layout changes.
+    """
+    path, description = folder / RESULT_FILE, "training result"
+    if start is None or not path.exists():
+        return TrainHistory(), ()
+    try:
+        content = read_json(path, description, ConfigurationError, MAX_RUN_FILE_BYTES)
+        saved = validate_data(TrainHistory, content, repr(str(path)), description, ConfigurationError)
+    except ConfigurationError as error:
+        return TrainHistory(), (f"{error}; it is replaced",)
+    losses = {step: loss for step, loss in saved.losses.items() if step <= start.step}
+    evaluations = {step: metrics for step, metrics in saved.evaluations.items() if step <= start.step}
+    return TrainHistory(losses, evaluations), ()
 
 
 def find_resume_point(folder: Path) -> tuple[CheckpointMetadata | None, tuple[str, ...]]:

@@ -27,7 +27,8 @@ class TrainResult:
     Attributes:
         task, strategy, engine, workers, batch, steps, seed, out: As given to `train`, with defaults filled in.
         metrics: The task's metrics for `model`, including the evaluation loss as "loss". Empty without evaluation.
-        losses: Training loss of the global batch, by step. Steps before a change of layout are left out.
+        losses: Training loss of the global batch, by step. Steps of an interrupted run with another layout are left
+            out.
         evaluations: Metrics of the periodic evaluations, by step.
         step_time: Mean seconds per step, without warm-up, evaluation and checkpoints. None if no step was recorded.
         resumed_from: The step of the checkpoint that the run resumed from, or None.

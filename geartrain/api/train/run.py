@@ -13,7 +13,7 @@ from geartrain.analysis.compare.cell import CHECKPOINT_DIR
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run_config import RunConfig
-from geartrain.api.train.folder import RESULT_FILE, find_resume_point, open_train_folder
+from geartrain.api.train.folder import RESULT_FILE, find_resume_point, open_train_folder, read_history
 from geartrain.api.train.progress import step_progress
 from geartrain.api.train.result import FinalWeights, TrainResult, global_losses
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
@@ -191,7 +191,8 @@ def _train_in(
         with step_progress(options.progress, start.step if start else 0, options.steps, notes) as on_step:
             record = _run_trainer(folder, replace(trainer, on_step=on_step), run, options)
     record, log_notes = merge_earlier_logs(record, start)
-    notes += (*log_notes, *record.notes, *map(str, record.restarts))
+    history, history_notes = read_history(folder, start)
+    notes += (*history_notes, *log_notes, *record.notes, *map(str, record.restarts))
     notes += tuple(f"worker {rank} was lost: {reason}" for rank, reason in record.lost.items())
     outcome, mean = next(filter(None, record.results)), mean_step(break_down_run(record))
     result = TrainResult(
@@ -204,8 +205,8 @@ def _train_in(
         seed=options.seed,
         out=options.out,
         metrics=outcome["metric"],
-        losses=global_losses(record),
-        evaluations={step + 1: metrics for step, metrics in outcome["evaluations"]},
+        losses=history.losses | global_losses(record),
+        evaluations=history.evaluations | {step + 1: metrics for step, metrics in outcome["evaluations"]},
         step_time=mean.step_time if mean else None,
         resumed_from=start.step if start else None,
         notes=(*notes, *outcome["notes"]),
@@ -255,7 +256,7 @@ def _build_trainer(folder: Path, run: RunConfig, options: _TrainOptions, start: 
 def _run_trainer(folder: Path, trainer: Trainer, run: RunConfig, options: _TrainOptions) -> RunRecord:
     with _open_engine(run, options) as engine, staged_folder(folder / WEIGHTS_DIR) as weights_folder:
         if options.overwrite:
-            remove_outputs(folder, [CHECKPOINT_DIR])  # the earlier model stays until the new one is complete
+            remove_outputs(folder, [CHECKPOINT_DIR, RESULT_FILE])  # the model stays until the new one is complete
         main = replace(trainer, weights_folder=weights_folder)
         services = trainer.services(run.workers)
         record = engine.run(main, run.cluster, workers=run.workers, services=services, seed=options.seed)

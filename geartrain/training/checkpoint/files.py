@@ -126,7 +126,10 @@ def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
 
 def list_checkpoints(folder: Path) -> list[Path]:
     """Return the complete checkpoints in `folder`, oldest first."""
-    candidates = [path for path in folder.glob("step-*") if path.is_dir()]
+    # One that lost its metadata file counts too, so that it is reported as damaged and can be replaced.
+    candidates = [
+        path for path in folder.glob("step-*") if (path / METADATA_FILE).is_file() or any(path.glob("rank-*"))
+    ]
     return sorted(path for path in candidates if path.name.removeprefix("step-").isdecimal())
 
 
