@@ -155,6 +155,13 @@ class ParallelLayout:
         matches = (plan for glob, plan in self.overrides if fnmatchcase(name, glob) or fnmatchcase(name, f"{glob}.*"))
         return next(matches, self.default)
 
+    def check_overrides(self, blocks: Collection[str]) -> None:
+        """Raise `StrategyError` if an override applies to none of the modules named in `blocks`."""
+        applied = [self.plan_for(name) for name in blocks]
+        for pattern, plan in self.overrides:
+            if not any(plan is other for other in applied):
+                raise StrategyError(f"the override {pattern!r} applies to no block.\n  blocks: {', '.join(blocks)}")
+
     def replica_axes(self, plan: BlockPlan | None = None) -> Axes:
         """Return the axes over which gradients are summed under `plan`: the batch axes and `context`."""
         return without(self.axes, ("pp", *(plan or self.default).tensor))

@@ -119,6 +119,7 @@ def _local_batches(layout: ParallelLayout, placement: Placement, batch: int) -> 
 def _check_features(model: LocalModel) -> None:
     """Raise `StrategyError` for a feature of the layout that would apply to no block of the model."""
     plans, splits, name = model.layout.plans, set(model.splits), model.workload.name
+    model.layout.check_overrides([module for block in model.workload.blocks for module in block.modules])
     if any(plan.sequence_parallel for plan in plans) and not any(split.plan.sequence_parallel for split in splits):
         raise StrategyError(
             f"sequence_parallel=true: {name} has no transformer blocks whose linear layers can all be split evenly; "

@@ -13,11 +13,12 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply.dataflow import trace_forward
+from geartrain.distributed.parallel.apply.dataflow import INTERNAL, trace_forward
 from geartrain.distributed.parallel.apply.deferred_init import DeferredModel
 from geartrain.distributed.parallel.apply.paging import paged_parameters
 from geartrain.distributed.parallel.apply.stages import StagePartition, verify_partition
 from geartrain.distributed.parallel.apply.units import TORCH_DTYPES, compute_dtypes
+from geartrain.distributed.parallel.split.activations import ActivationSplit, ContextSplit
 from geartrain.distributed.parallel.split.planner import plan_splits
 from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.graph.partition import balance_chunks
@@ -84,7 +85,7 @@ class ModelAnalysis:
         self.deferred = deferred
         self.model = model = self.deferred.model
         self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
-        self._check_overrides(layout)
+        layout.check_overrides(self.blocks)
         self._dtypes, self._batch = compute_dtypes(model, layout), task.example_batch(_PROBE_SAMPLES).to(device)
         cast_inputs = _CastInputs(self._param_dtype)
         if self._param_dtype:
@@ -96,9 +97,11 @@ class ModelAnalysis:
             layout = replace(layout, split_points=self._split_by_size(num_chunks))
         self.layout = layout
         self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points) if layout.pp > 1 else None
+        self._check_changed_parameters()
         cast_inputs.dtype = None  # Splits are verified in full precision.
         self.split_plan = plan_splits(task, model, layout, device)
         cast_inputs.dtype = self._param_dtype
+        self._check_reads_from_blocks()
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
         """Return the task's loss in the layout's precision."""
@@ -130,12 +133,27 @@ class ModelAnalysis:
                 zero_bubble=self.layout.schedule == "zero_bubble",
             )
 
-    def _check_overrides(self, layout: ParallelLayout) -> None:
-        applied = [layout.plan_for(name) for name in self.blocks]
-        for pattern, plan in layout.overrides:
-            if not any(plan is other for other in applied):
+    def _check_changed_parameters(self) -> None:
+        for name in sorted(self.trace.changed_parameters):
+            plan = self.layout.plan_for(name)
+            if plan.optim_shard or plan.cpu_offload or self._param_dtype or len(self.stages_of(name)) > 1:
                 raise StrategyError(
-                    f"the override {pattern!r} applies to no block.\n  blocks: {', '.join(self.blocks)}"
+                    f"the forward pass modifies {name} in place, as Embedding(max_norm=...) does, but under this "
+                    "layout it sees only a copy.\n  compute a modified tensor instead, or use an unsharded layout"
+                )
+
+    def _check_reads_from_blocks(self) -> None:
+        """Reject reads that bypass a block's redistribution: they give the right loss but wrong gradients."""
+        for name in sorted(self.trace.outside_blocks):
+            if self.layout.plan_for(name).tensor != self.layout.default.tensor:
+                raise StrategyError(f"{name} is also used outside its block.\n  give it the default tensor axes")
+        reads = (read for read in self.trace.loss_reads if not isinstance(read, str))
+        leaking = {self.trace.calls[position].name for position, index in reads if index == INTERNAL}
+        for split in self.split_plan.splits:
+            if isinstance(split, ActivationSplit) and not isinstance(split, ContextSplit) and split.module in leaking:
+                raise StrategyError(
+                    f"the loss uses a tensor that {split.module} does not return, e.g. an auxiliary loss.\n"
+                    "  give that block sequence_parallel=false and the default tensor axes"
                 )
 
     def _split_by_size(self, num_chunks: int) -> tuple[str, ...]:

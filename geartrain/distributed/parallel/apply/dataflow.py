@@ -55,13 +55,17 @@ class ForwardTrace:
     Attributes:
         loss_reads: What the loss reads.
         exposed: Parameters that are used outside their own block.
+        outside_blocks: Those of them that are used outside all blocks.
         changed_buffers: Buffers that the pass updates.
+        changed_parameters: Parameters that it modifies in place.
     """
 
     calls: list[BlockCall] = field(default_factory=list)
     loss_reads: frozenset[Dependency] = frozenset()
     exposed: set[str] = field(default_factory=set)
+    outside_blocks: set[str] = field(default_factory=set)
     changed_buffers: list[str] = field(default_factory=list)
+    changed_parameters: set[str] = field(default_factory=set)
 
 
 def meta_like(tensor: Tensor) -> Tensor:
@@ -157,6 +161,9 @@ class _DependencyTracker(DispatchMode):
         for name in filter(None, map(self._parameters.get, inputs)):
             if call is None or not name.startswith(f"{call.name}."):
                 self.trace.exposed.add(name)
+            if call is None:
+                self.trace.outside_blocks.add(name)
+        self.trace.changed_parameters.update(filter(None, map(self._parameters.get, mutated)))
         result = func(*args, **kwargs)
         reads_only_shape = func.__name__.startswith("new_") or "_like" in func.__name__
         reads = frozenset() if reads_only_shape else self.dependencies((args, kwargs))

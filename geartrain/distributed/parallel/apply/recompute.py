@@ -17,7 +17,9 @@ from geartrain.perf.layout import ParallelLayout
 _SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
 
 
-def apply_activation_checkpointing(model: nn.Module, blocks: Sequence[str], layout: ParallelLayout) -> None:
+def apply_activation_checkpointing(
+    model: nn.Module, blocks: Sequence[str], layout: ParallelLayout, changed_buffers: Sequence[str]
+) -> None:
     """Checkpoint the blocks whose plan asks for it.
 
     The default plan applies to the layers in a `ModuleList` or `Sequential`, or to all blocks if there are none.
@@ -28,15 +30,16 @@ def apply_activation_checkpointing(model: nn.Module, blocks: Sequence[str], layo
     for name in blocks:
         plan, block = layout.plan_for(name), model.get_submodule(name)
         if plan.activation_checkpoint != "none" and (name in (layers or blocks) or plan != layout.default):
-            block.forward = _checkpointed(block, selective=plan.activation_checkpoint == "selective")
+            state = [key.removeprefix(f"{name}.") for key in changed_buffers if key.startswith(f"{name}.")]
+            block.forward = _checkpointed(block, state, selective=plan.activation_checkpoint == "selective")
 
 
-def _checkpointed(block: nn.Module, *, selective: bool) -> Callable[..., Any]:
+def _checkpointed(block: nn.Module, state: Sequence[str], *, selective: bool) -> Callable[..., Any]:
     forward = block.forward
 
     def contexts() -> tuple[Any, Any]:
         first, again = create_selective_checkpoint_contexts(_SAVED_OPS) if selective else (nullcontext(), nullcontext())
-        return first, _Recomputation(block, again)
+        return first, _Recomputation(block, state, again)
 
     @functools.wraps(forward)
     def run(*args: Any, **kwargs: Any) -> Any:
@@ -49,13 +52,18 @@ def _checkpointed(block: nn.Module, *, selective: bool) -> Callable[..., Any]:
 class _Recomputation(AbstractContextManager[None]):
     """Keeps a recomputed pass from updating running statistics again. Zero-bubble schedules enter it repeatedly."""
 
-    def __init__(self, block: nn.Module, inner: AbstractContextManager[Any]) -> None:
+    def __init__(self, block: nn.Module, state: Sequence[str], inner: AbstractContextManager[Any]) -> None:
         self._block, self._inner = block, inner
+        # A block that reads and updates a buffer, like a codebook, must see the same values in both passes.
+        self._before = {name: block.get_buffer(name).detach().clone() for name in state}
 
     @contextmanager
     def _scope(self) -> Iterator[None]:
-        with preserved_buffers(self._block), self._inner:
-            yield
+        with preserved_buffers(self._block):
+            for name, value in self._before.items():
+                self._block.get_buffer(name).copy_(value)
+            with self._inner:
+                yield
 
     def __enter__(self) -> None:
         self._current = self._scope()

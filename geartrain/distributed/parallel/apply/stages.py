@@ -10,7 +10,6 @@ so a chunk that wrongly depends on one cannot go unnoticed.
 
 from __future__ import annotations
 
-import copy
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +31,7 @@ from geartrain.distributed.parallel.apply.dataflow import (
     intercept_blocks,
     preserved_buffers,
 )
+from geartrain.distributed.parallel.split.probe import copy_detached
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.training.task.rng import fork_rng, seed_rng
@@ -222,7 +222,7 @@ class BlockShapeInference:
     def __init__(self, model: nn.Module, partition: StagePartition, device: torch.device) -> None:
         zeros = {id(p): nn.Parameter(placeholder(p, device, 0.0), p.requires_grad) for p in model.parameters()}
         try:
-            self._model = copy.deepcopy(model, zeros)
+            self._model = copy_detached(model, zeros)
         except (RuntimeError, TypeError) as error:
             raise _split_error(f"it cannot be copied ({error})") from error
         for module in self._model.modules():

@@ -112,7 +112,7 @@ class ParallelWorker(Worker):
             shapes, group = BlockShapeInference(model, partition, device), mesh.group(("pp",))
             self._pipeline = PipelineExecutor(root, partition, shapes, layout, group, device, self._weighted_loss)
         apply_splits(model, plan.splits, lambda axes: MeshSplitGroup(mesh.device_mesh(axes)))
-        apply_activation_checkpointing(model, analysis.blocks, layout)
+        apply_activation_checkpointing(model, analysis.blocks, layout, analysis.trace.changed_buffers)
         loaders = {name: load for name, load in analysis.deferred.loaders.items() if self._holds(name)}
         for name in slots.aliases.keys() - loaders.keys():
             slots[name] = placeholder(slots[name], device)

@@ -40,21 +40,28 @@ class ActivationSplit(ModuleSplit):
         enters: False if the previous block passes its output already redistributed.
         exits: False if the next block takes the output as it is.
         random: Whether the block draws random numbers, as dropout does.
+        unbatched: Positions or names of the arguments without a batch dimension, such as rotary tables. Shapes alone
+            cannot tell, because a batch may have as many samples as positions.
     """
 
     enters: bool = True
     exits: bool = True
     random: bool = False
+    unbatched: tuple[int | str, ...] = ()
 
     def apply(self, module: nn.Module, group: SplitGroup) -> None:
         wrap_forward(module, partial(self._forward, group))
 
     def _forward(self, group: SplitGroup, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         given = main_input(args, kwargs)
+        shared = set(tensors_in([item for key, item in (*enumerate(args), *kwargs.items()) if key in self.unbatched]))
         with self._rng(group, given, (args, kwargs)):
             hidden = self._enter(group, given) if self.enters else given
             args, kwargs = map_arguments(
-                (args, kwargs), lambda tensor: hidden if tensor is given else self._other_input(group, tensor, hidden)
+                (args, kwargs),
+                lambda tensor: (
+                    hidden if tensor is given else self._other_input(group, tensor, hidden, tensor in shared)
+                ),
             )
             output = forward(*args, **kwargs)
         first, *others = output if isinstance(output, tuple | list) else (output,)
@@ -73,7 +80,7 @@ class ActivationSplit(ModuleSplit):
     @abstractmethod
     def _exit(self, group: SplitGroup, hidden: Tensor) -> Tensor: ...
 
-    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor) -> Tensor:
+    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor, shared: bool) -> Tensor:
         return group.sum_gradient(tensor)
 
     def _other_output(self, group: SplitGroup, tensor: Tensor) -> Tensor:
@@ -130,10 +137,10 @@ class ContextSplit(ActivationSplit):
         # The ranks' gradients differ if more context-parallel blocks follow, as on the next pipeline stage.
         return group.gather_summing_gradient(hidden, 1)
 
-    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor) -> Tensor:
+    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor, shared: bool) -> Tensor:
         """Slice masks `(batch, heads, queries, keys)` by query, and positions and rotary tables by position."""
         length = hidden.shape[1] * group.size * self.sequence_shards
-        batched = tensor.dim() > 1 and len(tensor) in (1, len(hidden))
+        batched = not shared and tensor.dim() > 1 and len(tensor) in (1, len(hidden))
         dims = (2, 1) if tensor.dim() == 4 else (1,) if batched else (0,) if tensor.dim() else ()
         dim = next((dim for dim in dims if tensor.shape[dim] == length), None)
         return tensor if dim is None else group.chunk(tensor, dim)
@@ -198,8 +205,8 @@ class BatchScatter(ActivationSplit):
     def _exit(self, group: SplitGroup, hidden: Tensor) -> Tensor:
         return group.gather(hidden, 0)
 
-    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor) -> Tensor:
-        batched = tensor.dim() > 1 and len(tensor) == len(hidden) * group.size
+    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor, shared: bool) -> Tensor:
+        batched = not shared and tensor.dim() > 1 and len(tensor) == len(hidden) * group.size
         return group.scatter(tensor, 0) if batched else group.sum_gradient(tensor)
 
 
@@ -224,8 +231,8 @@ class BatchGather(ActivationSplit):
     def _exit(self, group: SplitGroup, hidden: Tensor) -> Tensor:
         return group.scatter(hidden, 0)
 
-    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor) -> Tensor:
-        batched = tensor.dim() > 1 and len(tensor) * group.size == len(hidden)
+    def _other_input(self, group: SplitGroup, tensor: Tensor, hidden: Tensor, shared: bool) -> Tensor:
+        batched = not shared and tensor.dim() > 1 and len(tensor) * group.size == len(hidden)
         return group.gather(tensor, 0) if batched else group.divide_gradient(tensor)
 
     def _other_output(self, group: SplitGroup, tensor: Tensor) -> Tensor:

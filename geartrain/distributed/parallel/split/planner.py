@@ -35,6 +35,7 @@ from geartrain.distributed.parallel.split.verify import (
 )
 from geartrain.distributed.parallel.split.vocabulary import VocabEmbeddingSplit, VocabHeadSplit
 from geartrain.perf.capture.blocks import block_names
+from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism, is_linear
 from geartrain.perf.layout import Axes, BlockPlan, ParallelLayout, without
 from geartrain.perf.workload.spec import TPPair
@@ -244,6 +245,8 @@ class _SplitPlanner:
         plans = [self._layout.plan_for(name) for name in (*embeddings, head)]
         if not all(plan.vocab_parallel and plan.tensor == axes for plan in plans):
             self._note([*embeddings, head], "left unsplit; they all need vocab_parallel and the default tensor axes")
+        elif any(modules[name].max_norm or modules[name].scale_grad_by_freq for name in embeddings):
+            self._note([*embeddings, head], "left unsplit; max_norm and scale_grad_by_freq need the whole table")
         elif vocab_size % self._layout.size(axes):
             advice = f"pad the vocabulary of {vocab_size} to a multiple of {self._layout.size(axes)}"
             self._note([*embeddings, head], f"left unsplit; {advice}")
@@ -304,7 +307,7 @@ class _SplitPlanner:
                 attends[kind] = calls_attention(self._model.get_submodule(block), *self._probe.arguments(block))
             if axes and attends[kind]:
                 check_sequence_length(self._hidden(block).shape[1], self._layout.size(axes), "context parallelism", 2)
-                splits.append(self._require(ContextSplit(module=block, axes=axes, random=self._probe.random)))
+                splits.append(self._require(self._activation_split(ContextSplit, block, axes)))
         if default and not splits:
             raise StrategyError(
                 f"context parallelism needs blocks that call scaled_dot_product_attention, and "
@@ -324,7 +327,14 @@ class _SplitPlanner:
             axes = self._layout.plan_for(block).tensor
             for kind, moved in ((BatchGather, without(axes, default)), (BatchScatter, without(default, axes))):
                 if moved and list(self._model.get_submodule(block).parameters()):
-                    yield self._require(kind(module=block, axes=moved, random=self._probe.random))
+                    yield self._require(self._activation_split(kind, block, moved))
+
+    def _activation_split(self, kind: type[ActivationSplit], block: str, axes: Axes) -> ActivationSplit:
+        (args, kwargs), batch_shapes = self._probe.arguments(block), {(1,), self._hidden(block).shape[:1]}
+        arguments: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
+        leading = {key: {tensor.shape[:1] for tensor in tensors_in(value)} for key, value in arguments}
+        unbatched = tuple(key for key, shapes in leading.items() if shapes and shapes.isdisjoint(batch_shapes))
+        return kind(module=block, axes=axes, random=self._probe.random, unbatched=unbatched)
 
     def _check_sequence_lengths(self, splits: Sequence[ModuleSplit]) -> None:
         for split in splits:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.distributed.parallel.apply.dataflow import preserved_buffers
 from geartrain.perf.capture.memory_tracker import tensors_in
 
 _OFFSETS, _ALIGNMENT = 61, 16
@@ -45,13 +46,13 @@ def random_copy(model: nn.Module, device: torch.device) -> nn.Module:
     for buffer in model.buffers():
         values = torch.rand(buffer.shape, device=device).to(buffer.dtype) if buffer.is_meta else buffer
         replacements[id(buffer)] = widened(values).to(device, copy=True)
-    return copy.deepcopy(model, replacements)
+    return copy_detached(model, replacements)  # type: ignore[no-any-return]
 
 
 def copy_sharing_weights(module: nn.Module) -> nn.Module:
     """Return a copy of `module` whose parameters are new leaves over the same memory."""
     leaves = {id(item): nn.Parameter(item.detach(), item.requires_grad) for item in module.parameters()}
-    return _copy_detached(module, leaves)  # type: ignore[no-any-return]
+    return copy_detached(module, leaves)  # type: ignore[no-any-return]
 
 
 class _DetachOnCopy(torch.overrides.TorchFunctionMode):
@@ -61,14 +62,15 @@ class _DetachOnCopy(torch.overrides.TorchFunctionMode):
         return args[0].detach().clone() if func is Tensor.__deepcopy__ else func(*args, **(kwargs or {}))
 
 
-def _copy_detached(value: Any, replacements: dict[int, Any]) -> Any:
+def copy_detached(value: Any, replacements: dict[int, Any]) -> Any:
+    """Deep-copy `value`, with `replacements` by id. It may hold activations, such as a stored auxiliary loss."""
     with _DetachOnCopy():
         return copy.deepcopy(value, replacements)
 
 
 def copy_arguments(arguments: Any, fn: Callable[[Tensor], Tensor]) -> Any:
     """Return a deep copy of a call's arguments, with `fn` applied to the tensors in tuples, lists and mappings."""
-    return _copy_detached(arguments, {id(tensor): fn(tensor) for tensor in tensors_in(arguments)})
+    return copy_detached(arguments, {id(tensor): fn(tensor) for tensor in tensors_in(arguments)})
 
 
 def _structure(module: nn.Module) -> str:
@@ -85,7 +87,7 @@ class ModelProbe:
     """Runs the user's loss on a random copy of the model, and records how its modules are called.
 
     Attributes:
-        model: The copy. It is in training mode unless that makes it random; batch norm always is.
+        model: The copy. It is in training mode, except for the modules that would draw random numbers.
         random: Whether the model draws random numbers in training.
         calls: Number of calls of each module, in order of first call.
         kinds: For each recorded module, the first module with the same structure and input shapes.
@@ -99,14 +101,56 @@ class ModelProbe:
         self.reference_loss = math.nan
         self._arguments, self._first_by_structure = dict[str, Any](), dict[str, str]()
         self._last_output: tuple[str, Callable[[], Tensor | None]] = "", lambda: None
-        before = self.rng_state()
-        with torch.no_grad():
-            loss(self.model)
-        self.random = not torch.equal(before, self.rng_state())
+        self._initial_buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
+        drawing = self._run_and_find_random_types()
+        self.random = bool(drawing)
         for module in self.model.modules():
-            module.training = not self.random or hasattr(module, "running_mean")
-        with torch.no_grad(), self._before_calls(dict(self.model.named_modules()), self._count):
-            loss(self.model)
+            module.training = type(module) not in drawing
+        if drawing and self._run_and_find_random_types():  # e.g. a module that follows its parent's mode
+            for module in self.model.modules():
+                module.training = hasattr(module, "running_mean")
+            self._run_and_find_random_types()
+
+    @torch.no_grad()
+    def _run_and_find_random_types(self) -> set[type]:
+        """Run the model, count `calls`, and return the types of the modules whose own code draws random numbers."""
+        drawing, state, stack = set[type](), self.rng_state(), list[type]([object])
+
+        def check_draws() -> None:
+            nonlocal state
+            previous, state = state, self.rng_state()
+            if not torch.equal(previous, state):
+                drawing.add(stack[-1])
+
+        def enter(name: str, module: nn.Module, *_: Any) -> None:
+            check_draws()
+            self.calls[name] += 1
+            stack.append(type(module))
+
+        def leave(*_: Any) -> None:
+            check_draws()
+            stack.pop()
+
+        self.calls.clear()
+        with self._before_calls(dict(self.model.named_modules()), enter) as hooks:
+            for module in self.model.modules():
+                hooks.enter_context(module.register_forward_hook(leave))
+            self.loss(self.model)
+        check_draws()
+        return drawing
+
+    def module_states(self, name: str) -> Iterator[nn.Module]:
+        """Yield the module `name` and, if running has changed its buffers, a copy with their initial values.
+
+        A running maximum, for example, no longer changes once it has seen the example batch.
+        """
+        yield (module := self.model.get_submodule(name))
+        pairs = ((now, self._initial_buffers.get(key, now)) for key, now in module.named_buffers(name))
+        initial: dict[int, Any] = {
+            id(now): old for now, old in pairs if now.shape == old.shape and not now.to_dense().equal(old.to_dense())
+        }
+        if initial:
+            yield copy_detached(module, initial | {id(parameter): parameter for parameter in module.parameters()})
 
     def rng_state(self) -> Tensor:
         """Return the state of the default generators of the CPU and the device."""
@@ -117,7 +161,7 @@ class ModelProbe:
         """Run the model once and keep the arguments of one module of each kind among `names`."""
         # Autograd shows which inputs need gradients. There is no backward pass, so nothing needs to be saved.
         discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: torch.empty(0))
-        with discard, self._before_calls(names, self._record_call) as hooks:
+        with discard, preserved_buffers(self.model), self._before_calls(names, self._record_call) as hooks:
             for name in names:
                 hooks.enter_context(self.model.get_submodule(name).register_forward_hook(partial(self._leave, name)))
             self.reference_loss = self.loss(self.model).item()
@@ -134,9 +178,6 @@ class ModelProbe:
                 module = self.model.get_submodule(name)
                 hooks.enter_context(module.register_forward_pre_hook(partial(hook, name), with_kwargs=True))
             yield hooks
-
-    def _count(self, name: str, *_: Any) -> None:
-        self.calls[name] += 1
 
     def _record_call(self, name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
         if name in self.kinds:

@@ -43,6 +43,7 @@ class _BlockResult:
     outputs: list[Tensor]
     input_gradients: list[Tensor]
     gradients: dict[str, Tensor]
+    buffers: dict[str, Tensor]
 
 
 def verify_block(probe: ModelProbe, splits: Sequence[ModuleSplit], size: int) -> None:
@@ -51,8 +52,13 @@ def verify_block(probe: ModelProbe, splits: Sequence[ModuleSplit], size: int) ->
     Raises:
         SplitMismatchError: If they differ from those of the unsplit module.
     """
+    for block in probe.module_states(splits[0].module):
+        _compare_block(probe, block, splits, size)
+
+
+def _compare_block(probe: ModelProbe, block: nn.Module, splits: Sequence[ModuleSplit], size: int) -> None:
     name, convention = splits[0].module, splits[0].gradients
-    block, relative = probe.model.get_submodule(name), [replace(split, module="") for split in splits]
+    relative = [replace(split, module="") for split in splits]
 
     def run(module: nn.Module) -> _BlockResult:
         return _forward_backward(module, probe.arguments(name))
@@ -62,6 +68,9 @@ def verify_block(probe: ModelProbe, splits: Sequence[ModuleSplit], size: int) ->
     for rank in ranks:
         if len(rank.outputs) != len(expected.outputs) or not all(map(_close, rank.outputs, expected.outputs)):
             raise SplitMismatchError("its output changes")
+        for key, buffer in expected.buffers.items():
+            if not _close(rank.buffers[key], buffer):
+                raise SplitMismatchError(f"its buffer {key} gets other values")
     for index, gradient in enumerate(expected.input_gradients):
         parts = [rank.input_gradients[index] for rank in ranks]
         if not _combine_to(parts, gradient, "mean" if convention == "mean" else "complete"):
@@ -162,7 +171,9 @@ def _forward_backward(module: nn.Module, arguments: Any) -> _BlockResult:
     torch.autograd.backward(differentiable, seeds)
     gradients = {name: _gradient(parameter) for name, parameter in module.named_parameters()}
     module.zero_grad()  # Wrapped modules are reference cycles, which would hold these until the next collection.
-    return _BlockResult([output.detach() for output in outputs], [*map(_gradient, inputs)], gradients)
+    saved = module.state_dict().keys()  # The other buffers are caches, which may depend on the local shapes.
+    buffers = {name: item.detach().to_dense().nan_to_num() for name, item in module.named_buffers() if name in saved}
+    return _BlockResult([output.detach() for output in outputs], [*map(_gradient, inputs)], gradients, buffers)
 
 
 def _gradient(leaf: Tensor) -> Tensor:
