@@ -193,12 +193,17 @@ def _describe_break_even(base: Prediction) -> str:
 
 
 def single_node_spec(spec: RunSpec) -> RunSpec | None:
-    """Scale the run and its batch down to the first node. Return None if it already fits on that node."""
+    """Scale the run and its batch down to the first node. Return None if it already fits or cannot run there."""
     devices = spec.cluster.nodes[0].devices_per_node
     if devices >= spec.ranks:
         return None
     strategy = spec.strategy if devices > 1 else parse("single")
-    return replace(spec, strategy=strategy, ranks=devices, batch=spec.batch * devices // spec.ranks)
+    try:
+        smaller = replace(spec, strategy=strategy, ranks=devices, batch=spec.batch * devices // spec.ranks)
+        strategy.resolve_options(spec.workload, smaller.placement(), smaller.batch, spec.compute_model)
+    except ConfigurationError:  # e.g. a layout that needs more ranks than one node has
+        return None
+    return smaller
 
 
 def _describe_best_alternative(base: Prediction, others: Sequence[Prediction]) -> str:
@@ -221,12 +226,16 @@ def _memory_sentence(prediction: Prediction) -> str:
 def _describe_max_batch(spec: RunSpec) -> str:
     """Describe the largest local batch size that fits, found by bisection."""
     low, high = 0, spec.batch // spec.ranks
+    largest = 0
     while high - low > 1:
         middle = (low + high) // 2
-        if predict(replace(spec, batch=middle * spec.ranks)).fits:
+        try:
+            if predict(replace(spec, batch=middle * spec.ranks)).fits:
+                low = largest = middle
+            else:
+                high = middle
+        except ConfigurationError:  # fewer samples than micro-batches
             low = middle
-        else:
-            high = middle
-    if low:
-        return f"; {low} sample(s) for each worker would fit"
+    if largest:
+        return f"; {largest} sample(s) for each worker would fit"
     return "; no smaller batch fits" if spec.batch > spec.ranks else ""

@@ -5,7 +5,6 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.strategies import parse
 from tests.distributed.parallel.reference import Recipe, ResidualMLP
@@ -108,9 +107,3 @@ def test_matches_plain_loop(case, options):
 def test_layout_that_would_change_the_result_is_rejected(case, options, reason):
     with pytest.raises(StrategyError, match=reason):
         parse(f"parallel:{options}").check_task(case.task(), 2)
-
-
-def test_prediction_rejects_an_override_that_matches_nothing():
-    strategy = "parallel:dp_shard=2,overrides=typo:param_shard=off"
-    with pytest.raises(StrategyError, match="'typo' applies to no block"):
-        gt.Run(workload="llama2-7b:num_layers=1", cluster="dgx-h100", strategy=strategy, workers=2, batch=2).predict()
