@@ -15,6 +15,7 @@ from torch import Tensor, UntypedStorage, nn
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.sharding import intercept_calls, mutated_arguments
 from geartrain.distributed.parallel.apply.paging import storages_in
+from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 
 Activation = tuple[int, int]
@@ -92,29 +93,6 @@ def intercept_blocks(model: nn.Module, names: Sequence[str], handler: Callable[.
         for module, name in {model.get_submodule(name): name for name in reversed(names)}.items():
             stack.callback(intercept_calls(module, partial(route, name)))
         yield
-
-
-@contextmanager
-def preserved_buffers(module: nn.Module) -> Iterator[list[str]]:
-    """Undo the block's changes to buffers. Yields a list that afterwards holds the names of those that changed."""
-    originals, changed = dict(module.named_buffers()), list[str]()
-
-    def assign(name: str, buffer: Tensor) -> None:
-        path, _, attribute = name.rpartition(".")
-        setattr(module.get_submodule(path), attribute, buffer)
-
-    for name, buffer in originals.items():
-        assign(name, buffer.clone())
-    try:
-        yield changed
-    finally:
-        for name, buffer in originals.items():
-            current = module.get_buffer(name)
-            if current.shape != buffer.shape:
-                continue  # a cache that grew; its length may also be stored elsewhere
-            if buffer.layout is torch.strided and not current.equal(buffer):
-                changed.append(name)
-            assign(name, buffer)
 
 
 def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Tensor]) -> ForwardTrace:

@@ -29,8 +29,8 @@ from geartrain.distributed.parallel.apply.dataflow import (
     BlockCall,
     ForwardTrace,
     intercept_blocks,
-    preserved_buffers,
 )
+from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.distributed.parallel.split.probe import copy_detached
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in

@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
 
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.distributed.parallel.split.base import ModuleSplit, apply_splits, main_input
@@ -113,6 +115,32 @@ def verify_loss(probe: ModelProbe, splits: Sequence[ModuleSplit], size: int) -> 
         raise SplitMismatchError("the loss depends on activations inside the split blocks, as an auxiliary loss does")
     if not math.isclose(min(with_dropout), max(with_dropout), rel_tol=1e-6):
         raise SplitMismatchError("the ranks draw different dropout masks for the same activations")
+    if probe.random:
+        _verify_training_loss(probe, splits, size)
+
+
+def _verify_training_loss(probe: ModelProbe, splits: Sequence[ModuleSplit], size: int) -> None:
+    """Cover the training-only code of modules that call dropout themselves, which the probe keeps in eval mode."""
+
+    def run(model: nn.Module) -> tuple[float, bool]:
+        before = probe.rng_state()
+        with torch.no_grad(), _WithoutDropout():
+            return probe.loss(model.train()).item(), torch.equal(before, probe.rng_state())
+
+    ((expected, is_deterministic),) = _run_split(probe, probe.model, (), 1, run)
+    if is_deterministic:
+        actual, _ = _run_split(probe, probe.model, splits, size, run)[0]
+        if not math.isclose(actual, expected, rel_tol=_LOSS_ERROR, abs_tol=1e-7):
+            raise SplitMismatchError(f"the loss in training mode changes from {expected:.6g} to {actual:.6g}")
+
+
+class _WithoutDropout(TorchFunctionMode):
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is F.scaled_dot_product_attention:
+            positional = dict(zip(("query", "key", "value", "attn_mask", "dropout_p", "is_causal"), args, strict=False))
+            return func(**{**positional, **kwargs, "dropout_p": 0.0})
+        return args[0] if func is F.dropout else func(*args, **kwargs)
 
 
 def verify_unconditional(probe: ModelProbe, name: str) -> None:

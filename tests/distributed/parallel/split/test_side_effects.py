@@ -50,6 +50,11 @@ class SoftmaxInTraining(ResidualMLP):
         return x + self.down(self.dropout(self.up(x).softmax(-1) if self.training else self.up(x).tanh()))
 
 
+class FunctionalDropout(ResidualMLP):
+    def forward(self, x):
+        return x + self.down(F.dropout(self.up(x).softmax(-1)) if self.training else self.up(x).tanh())
+
+
 class RunningPeak(ResidualMLP):
     def __init__(self, width):
         super().__init__(width)
@@ -101,6 +106,7 @@ def test_matches_plain_loop(case, options):
         (recipe(RunningPeak, attention=True), "cp=2", "buffer mlp.peak"),
         (STORED_PENALTY, "tp=2,sequence_parallel=true", "does not return"),
         (recipe(penalty=lambda mlp: mlp.up.weight.norm()), "tp=2,overrides=layers.1:tensor=off", "outside its block"),
+        (recipe(FunctionalDropout), "tp=2", "loss in training mode"),
         (MAX_NORM, "dp_shard=2", "modifies 0.weight in place"),
     ],
 )
