@@ -172,8 +172,26 @@ def train_and_resume(strategy, recipe, folder, resumed_workers=2):
 @pytest.mark.matrix
 @pytest.mark.parametrize("strategy", ALL)
 def test_strategy_learns_and_resumes_exactly(strategy, tmp_path):
-    recipe = MLP if strategy in SEQUENTIAL else LLAMA
-    first, resumed = train_and_resume(strategy, recipe, tmp_path)
+    assert_learns_and_resumes_exactly(strategy, MLP if strategy in SEQUENTIAL else LLAMA, tmp_path)
+
+
+@pytest.mark.cuda_build
+@pytest.mark.parametrize("strategy", ["gear", "gear:speeds=1-2,replay=1"])
+def test_gear_trains_a_timm_resnet_and_resumes_exactly(strategy, tmp_path):
+    timm = pytest.importorskip("timm")
+    model = partial(timm.create_model, "resnet10t", num_classes=2, channels=(8, 8, 8, 8), stem_width=8)
+    noise = torch.randn(STEPS * BATCH, 3, 16, 16, generator=torch.Generator().manual_seed(0))
+    recipe = LLAMA | {
+        "model": model,
+        "train_data": [(image + k % 2, k % 2 if k % 5 else -100) for k, image in enumerate(noise)],
+        "loss": lambda model, batch: (F.cross_entropy(model(batch[0]), batch[1]), (batch[1] != -100).sum()),
+        "split_points": [name for name, _ in model().named_children()],
+    }
+    assert_learns_and_resumes_exactly(strategy, recipe, tmp_path)
+
+
+def assert_learns_and_resumes_exactly(strategy, recipe, folder):
+    first, resumed = train_and_resume(strategy, recipe, folder)
     assert torch.equal(first, resumed)
     model, data = initial_model(recipe), default_collate(recipe["train_data"])
     initial_loss = recipe["loss"](model, data)[0]
