@@ -164,3 +164,14 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     assert (before["ranks"], before["steps"], after["ranks"], after["steps"]) == (2, 7, 3, 2)
     assert after["final_loss"] == pytest.approx(before["final_loss"], rel=1e-2)
     assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == [after]
+
+
+@pytest.mark.parametrize(("reason", "code"), [("rank 0 was killed", 1), ("CUDA out of memory", 0)])
+def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys, monkeypatch, tmp_path):
+    monkeypatch.setattr("geartrain.analysis.compare.runs.single_worker_compute_time", lambda *_: reason)
+    with pytest.raises(SystemExit) as ended:
+        main([*GRID, "--strategies", "ddp", "--steps", "1", "--jobs", "1", "--out", str(tmp_path)])
+    assert ended.value.code == code and reason in capsys.readouterr().err
+    monkeypatch.undo()
+    run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--jobs", "1", "--json")
+    assert json.loads((tmp_path / "compare.json").read_text())[0]["efficiency"] > 0

@@ -234,10 +234,9 @@ def _add_fault_free_baseline(grid: Grid, cell: Cell, record: RunRecord, result: 
     return replace(result, faults=measure_fault_impact(record, baseline, _worker_result))
 
 
-def single_worker_compute_time(grid: Grid, cell: Cell) -> float | None:
-    """Return the seconds one worker takes to compute the global batch, or None if that run fails."""
-    if grid.single is None:
-        return None
+def single_worker_compute_time(grid: Grid, cell: Cell) -> float | str:
+    """Return the seconds one worker takes to compute the global batch, or the reason why that run failed."""
+    assert grid.single is not None, "the grid has a baseline"
     main = Trainer(
         strategy=grid.single,
         task=grid.task,
@@ -250,12 +249,12 @@ def single_worker_compute_time(grid: Grid, cell: Cell) -> float | None:
         cluster = without_events(cell.cluster)
         with report_user_errors():
             record = grid.engine(cluster).run(main, cluster, workers=1, seed=grid.seed, meta=grid.meta)
-    except GeartrainError:
-        return None
+    except GeartrainError as error:
+        return str(error) or type(error).__name__
     if record.interrupted:
         raise KeyboardInterrupt
     mean = mean_step(break_down_run(record))
-    return mean.compute if mean else None
+    return mean.compute if mean else "no step was finished"
 
 
 def _rerun_notes(folder: RunFolder) -> tuple[str, ...]:

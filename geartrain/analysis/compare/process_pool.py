@@ -123,7 +123,7 @@ class _PoolWorker:
             self.crashed = True
             reply = f"its process exited unexpectedly, with status {self.process.wait(1.0)}"
         if isinstance(reply, str):
-            return run, None if run.is_baseline else _failed_result(self._grid, run, reply)
+            return run, reply if run.is_baseline else _failed_result(self._grid, run, reply)
         outcome: GridRunOutcome = reply[0]
         return run, outcome
 

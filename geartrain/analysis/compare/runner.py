@@ -115,6 +115,8 @@ def _run_all(grid: Grid, folder: GridFolder | None, progress: ProgressReporter) 
             if isinstance(outcome, CellResult):
                 results[run.number] = outcome
                 comparison.interrupted |= outcome.interrupted
+            elif isinstance(outcome, str):
+                comparison.baseline_errors[baseline_key(grid, run.cell)] = outcome
             else:
                 name = baseline_key(grid, run.cell)
                 comparison.baselines[name] = outcome
@@ -154,8 +156,10 @@ def _outcomes(
 
 def describe_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTargets | None = None) -> str:
     """Summarize a run and its outcome in one line."""
+    if isinstance(outcome, str):
+        return f"{run}: failed: {outcome.splitlines()[0]}"
     if not isinstance(outcome, CellResult):
-        return f"{run}: {'failed' if outcome is None else format_time(outcome) + ' of computing a step'}"
+        return f"{run}: {format_time(outcome)} of computing a step"
     if outcome.interrupted:
         return f"{run}: stopped after {outcome.steps} steps"
     if outcome.error:

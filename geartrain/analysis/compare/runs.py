@@ -18,6 +18,7 @@ class GridResults:
     Attributes:
         results: One result per started cell, in grid order.
         baselines: Seconds that one worker takes to compute the global batch, by `baseline_key`.
+        baseline_errors: Why a baseline failed, by `baseline_key`. Resuming runs it again.
         interrupted: Whether the user stopped the comparison. Cells without a result never ran.
         write_errors: Errors from writing the grid-level files.
         notes: Remarks on how the runs were executed and their compute times estimated.
@@ -26,6 +27,7 @@ class GridResults:
     grid: Grid
     results: list[CellResult] = field(default_factory=list)
     baselines: dict[str, float | None] = field(default_factory=dict)
+    baseline_errors: dict[str, str] = field(default_factory=dict)
     interrupted: bool = False
     write_errors: Sequence[str] = ()
     notes: Sequence[str] = ()
@@ -34,6 +36,11 @@ class GridResults:
     def failed(self) -> Sequence[CellResult]:
         """The runs that failed, except those with a learning rate that the search discarded."""
         return [run for trial in self.trials for run in trial.runs if run.error and not run.interrupted]
+
+    @property
+    def baseline_failed(self) -> bool:
+        """Whether a baseline failed. Running out of memory does not count: the job need not fit on one worker."""
+        return any("out of memory" not in error.lower() for error in self.baseline_errors.values())
 
     @property
     def trials(self) -> list[Trial]:
@@ -67,8 +74,8 @@ class GridRun:
         return f"one worker alone on {self.cell.cluster.name}" if self.is_baseline else str(self.cell)
 
 
-GridRunOutcome: TypeAlias = CellResult | float | None
-"""A cell's result, or the compute time of a single-worker baseline in seconds."""
+GridRunOutcome: TypeAlias = CellResult | float | str
+"""A cell's result, or a single-worker baseline's compute time in seconds or error message."""
 
 
 def baseline_key(grid: Grid, cell: Cell) -> str:

@@ -208,6 +208,9 @@ def failure_messages(comparison: GridResults) -> list[str]:
             cells.setdefault(f"stopped after {steps} ({result.error})", []).append(str(result.cell))
         elif result.error:
             cells.setdefault(result.error, []).append(str(result.cell))
+    if any(result.mean for result in comparison.results):  # otherwise there is no efficiency to miss
+        for name, error in comparison.baseline_errors.items():
+            cells.setdefault(error, []).append(f"one worker alone on {name} (the baseline for efficiency)")
     lines = [f"{'; '.join(names)}: {error}" for error, names in cells.items()]
     missing = len(comparison.grid.cells) - len(comparison.results)
     if missing:

@@ -94,7 +94,7 @@ def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[
         write_ok &= try_write(lambda: write_plot(comparison.plot(), plot))
     if comparison.interrupted:
         return 130
-    return 0 if write_ok and not comparison.failed else 1
+    return 0 if write_ok and not (comparison.failed or comparison.baseline_failed) else 1
 
 
 def write_html_report(grid: Grid, comparison: Comparison) -> None:

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from geartrain.analysis.compare.runner import run_grid
+from geartrain.analysis.compare.table import failure_messages
 from tests.analysis.compare.fakes import FakeEngine, RecordingProgress, grid
 
 
@@ -39,3 +40,12 @@ def test_workers_inherit_imports_and_can_start_children():
         print("printed where it was captured before")
 
     assert not run_grid(grid(engine=FakeEngine(trouble), jobs=2), RecordingProgress()).failed
+
+
+def test_killed_baseline_is_a_failure_with_a_reason():
+    def trouble(main, workers, run):
+        if workers == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    comparison = run_grid(grid(engine=FakeEngine(trouble), jobs=2), RecordingProgress())
+    assert comparison.baseline_failed and "with status -9" in failure_messages(comparison)[0]
