@@ -91,6 +91,18 @@ def test_resume_with_more_steps_and_another_layout(tmp_path):
         first.save_model(tmp_path / "first")
 
 
+def test_losses_survive_interruptions_and_changes_of_layout(tmp_path):
+    for steps, (strategy, workers) in enumerate([("fsdp", 2), ("ddp", 3), ("ddp", 2)], start=2):
+        result = train(strategy=strategy, workers=workers, steps=steps, out=tmp_path, resume=True)
+        (tmp_path / "result.json").unlink()  # an interrupted run has none
+    assert result.losses == pytest.approx(train_plain(4)[1], rel=1e-5)
+
+
+def test_step_time_excludes_steps_before_a_resume(tmp_path):
+    slow = train(steps=3, cluster="ethernet-1g", out=tmp_path).step_time
+    assert train(steps=6, out=tmp_path, resume=True).step_time == pytest.approx(train().step_time) != slow
+
+
 def test_diverged_sharded_replicas_resume_exactly(tmp_path):
     options = {"strategy": gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=3)), "workers": 4}
     train(steps=2, out=tmp_path, **options)

@@ -5,27 +5,30 @@ from __future__ import annotations
 import math
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Annotated
 
 from pydantic import BeforeValidator
 
 from geartrain.analysis.compare.cell import CHECKPOINT_DIR
+from geartrain.api.train.result import global_losses
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import read_json, validate_data
-from geartrain.common.write import output_folder
-from geartrain.perf.trace.files import MAX_RUN_FILE_BYTES
+from geartrain.common.write import output_folder, write_files_atomically
+from geartrain.perf.trace.files import MAX_RUN_FILE_BYTES, pretty_json
 from geartrain.training.checkpoint.files import (
     CheckpointMetadata,
     find_last_valid_checkpoint,
     list_checkpoints,
     read_checkpoint_metadata,
+    read_saved_logs,
 )
 from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
 
 RESULT_FILE = "result.json"
+_HISTORY_FILE = "history.json"
 
 _RESULTS = (MODEL_DIR, WEIGHTS_DIR, RESULT_FILE)
 
@@ -51,13 +54,33 @@ class TrainHistory:
     evaluations: dict[int, dict[str, _Metric]] = field(default_factory=dict)
 
 
-def read_history(folder: Path, start: CheckpointMetadata | None) -> tuple[TrainHistory, tuple[str, ...]]:
-    """Return the saved history up to the checkpoint `start`, and a note if it is damaged.
+def preserve_history(folder: Path, start: CheckpointMetadata | None) -> tuple[TrainHistory, tuple[str, ...]]:
+    """Return the history up to the checkpoint `start`, and notes on damaged parts.
 
-    The checkpoint's own logs are not enough, because they are dropped when the layout changes.
+    It is also saved, because checkpoints with a new layout drop the earlier logs, and this run may be interrupted too.
     """
-    path, description = folder / RESULT_FILE, "training result"
-    if start is None or not path.exists():
+    history, notes = TrainHistory(), list[str]()
+    if start is None:
+        return history, ()
+    history_path = folder / CHECKPOINT_DIR / _HISTORY_FILE
+    for path in (folder / RESULT_FILE, history_path):
+        saved, problems = read_history(path, start)
+        history.losses.update(saved.losses)
+        history.evaluations.update(saved.evaluations)
+        notes += problems
+    for logs in read_saved_logs(start):
+        with suppress(TypeError, KeyError):  # invalid logged values are reported as missing below
+            history.losses.update(global_losses(logs or ()))
+    if (missing := start.step - len(history.losses)) > 0:
+        notes.append(f"the logs in {str(start.path.parent)!r} have no valid loss for {missing} earlier step(s)")
+    write_files_atomically({history_path: pretty_json(asdict(history))})
+    return history, tuple(notes)
+
+
+def read_history(path: Path, start: CheckpointMetadata) -> tuple[TrainHistory, tuple[str, ...]]:
+    """Return the history in the file `path` up to the checkpoint `start`, and a note if it is damaged."""
+    description = "training result"
+    if not path.exists():
         return TrainHistory(), ()
     try:
         content = read_json(path, description, ConfigurationError, MAX_RUN_FILE_BYTES)

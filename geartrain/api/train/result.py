@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -14,7 +15,7 @@ from torch import nn
 
 from geartrain.common.errors import OutputError
 from geartrain.common.units import format_time
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.log import RankLog
 from geartrain.training.checkpoint.files import file_checksum
 from geartrain.training.checkpoint.final_model import MODEL_DIR, build_trained_model, read_final_weights, save_model
 from geartrain.training.task.definition import Task
@@ -27,10 +28,10 @@ class TrainResult:
     Attributes:
         task, strategy, engine, workers, batch, steps, seed, out: As given to `train`, with defaults filled in.
         metrics: The task's metrics for `model`, including the evaluation loss as "loss". Empty without evaluation.
-        losses: Training loss of the global batch, by step. Steps of an interrupted run with another layout are left
-            out.
+        losses: Training loss of the global batch, by step.
         evaluations: Metrics of the periodic evaluations, by step.
-        step_time: Mean seconds per step, without warm-up, evaluation and checkpoints. None if no step was recorded.
+        step_time: Mean seconds per step, without warm-up, evaluation and checkpoints. Steps before a resume do not
+            count, because engine and hardware may have changed. None if no step was run.
         resumed_from: The step of the checkpoint that the run resumed from, or None.
         notes: Warnings, e.g. about a damaged checkpoint that was skipped.
     """
@@ -118,10 +119,10 @@ def format_metrics(metrics: dict[str, float]) -> str:
     return ", ".join(f"{name} {value:.4f}" for name, value in metrics.items())
 
 
-def global_losses(record: RunRecord) -> dict[int, float]:
+def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
     """Return each step's loss: the mean of the workers' losses, weighted by the items or samples that they average."""
     sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
-    for log in record.logs:
+    for log in logs:
         # After a restart the log has some steps twice, and the later one counts.
         for step, values in {mark.step + 1: mark.values for mark in log.steps}.items():
             if values.get("loss") is not None:

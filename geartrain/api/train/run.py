@@ -13,7 +13,7 @@ from geartrain.analysis.compare.cell import CHECKPOINT_DIR
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run_config import RunConfig
-from geartrain.api.train.folder import RESULT_FILE, find_resume_point, open_train_folder, read_history
+from geartrain.api.train.folder import RESULT_FILE, find_resume_point, open_train_folder, preserve_history
 from geartrain.api.train.progress import step_progress
 from geartrain.api.train.result import FinalWeights, TrainResult, global_losses
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
@@ -32,7 +32,7 @@ from geartrain.perf.trace.breakdown import break_down_run
 from geartrain.perf.trace.files import pretty_json
 from geartrain.perf.trace.log import RunRecord
 from geartrain.perf.trace.means import mean_step
-from geartrain.training.checkpoint.files import CheckpointMetadata, merge_earlier_logs
+from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, export_final_model, staged_folder
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.core.strategy import Strategy, check_batch_size
@@ -188,11 +188,10 @@ def _train_in(
     with report_user_errors():
         notes += (*validate_task(run.task, run.batch, options.seed), *run.strategy.task_notes(run.task))
         trainer = _build_trainer(folder, run, options, start)
+        history, history_notes = preserve_history(folder, start)
         with step_progress(options.progress, start.step if start else 0, options.steps, notes) as on_step:
             record = _run_trainer(folder, replace(trainer, on_step=on_step), run, options)
-    record, log_notes = merge_earlier_logs(record, start)
-    history, history_notes = read_history(folder, start)
-    notes += (*history_notes, *log_notes, *record.notes, *map(str, record.restarts))
+    notes += (*history_notes, *record.notes, *map(str, record.restarts))
     notes += tuple(f"worker {rank} was lost: {reason}" for rank, reason in record.lost.items())
     outcome, mean = next(filter(None, record.results)), mean_step(break_down_run(record))
     result = TrainResult(
@@ -205,7 +204,7 @@ def _train_in(
         seed=options.seed,
         out=options.out,
         metrics=outcome["metric"],
-        losses=history.losses | global_losses(record),
+        losses=history.losses | global_losses(record.logs),
         evaluations=history.evaluations | {step + 1: metrics for step, metrics in outcome["evaluations"]},
         step_time=mean.step_time if mean else None,
         resumed_from=start.step if start else None,

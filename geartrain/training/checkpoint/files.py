@@ -13,8 +13,9 @@ import hashlib
 import shutil
 import warnings
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -24,7 +25,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import validate_data
 from geartrain.common.write import check_no_symlinks
 from geartrain.perf.trace.files import read_checksummed_json
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.log import RankLog, RunRecord
 from geartrain.perf.trace.log_segments import LogSegment, load_log_segment, merge_log_segments
 from geartrain.training.core.strategy import Strategy
 
@@ -207,6 +208,21 @@ def merge_earlier_logs(record: RunRecord, metadata: CheckpointMetadata | None) -
         return record, (f"the log in {str(metadata.path.parent / LOG_DIR)!r} is damaged and was left out: {error}",)
 
 
+def read_saved_logs(metadata: CheckpointMetadata) -> Iterator[list[RankLog] | None]:
+    """Yield the ranks' logs for each interval between two checkpoints, or None if one of them is corrupt."""
+    for _, names in groupby(sorted(metadata.log), key=lambda name: name.partition("-")[0]):
+        try:
+            yield [_read_log_segment(metadata, metadata.path.parent / LOG_DIR / name).log for name in names]
+        except (OSError, ValueError):
+            yield None
+
+
+def _read_log_segment(metadata: CheckpointMetadata, path: Path) -> LogSegment:
+    if file_checksum(path) != metadata.log.get(path.name):
+        raise ValueError("it is not as it was written")
+    return load_log_segment(path.read_bytes())
+
+
 def _read_valid_log_segments(
     metadata: CheckpointMetadata, steps: Sequence[int], num_ranks: int
 ) -> tuple[list[Sequence[LogSegment]], str | None]:
@@ -218,9 +234,7 @@ def _read_valid_log_segments(
         for rank in range(num_ranks):
             path = log_segment_path(logs, step, rank)
             try:
-                if file_checksum(path) != metadata.log.get(path.name):
-                    raise ValueError("it is not as it was written")
-                rank_segments.append(load_log_segment(path.read_bytes()))
+                rank_segments.append(_read_log_segment(metadata, path))
             except (OSError, ValueError):
                 return segments[::-1], (
                     f"the log {str(path)!r} is damaged or gone: the first {step} steps are missing from times and bytes"
