@@ -2,8 +2,12 @@
 
 import pytest
 
+from geartrain.analysis.compare.folder import read_grid
 from geartrain.cli import main
+from geartrain.common.errors import TaskError
 from geartrain.common.usercode import loader
+from geartrain.models.tasks.causal_lm import CausalLM
+from geartrain.perf.trace.files import checksummed_json
 
 
 def run(*words):
@@ -29,3 +33,17 @@ def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
     assert run("--resume", folder, "--trust") == 0
     assert "runs " in capfd.readouterr().err
     assert mine.with_suffix(".log").read_text() == "ran ran "
+
+
+def test_resume_requires_trust_to_download_a_model(tmp_path, capfd, monkeypatch):
+    def download(self):
+        raise TaskError("reached the Hub")
+
+    monkeypatch.setattr(CausalLM, "__post_init__", download)
+    assert run("--task", "digits", "--strategies", "single", "--ranks", 1, "--steps", 1, "--out", tmp_path) == 0
+    grid = read_grid(tmp_path)
+    grid["asked"]["task"] = task = "causal-lm:model=somebody/model,text=a.txt"
+    (tmp_path / "grid.json").write_bytes(checksummed_json(grid))
+    for flags in ((), ("--trust",), ("--task", task)):
+        assert run("--resume", tmp_path, *flags) == 2
+        assert ("reached the Hub" if flags else "add --trust") in capfd.readouterr().err

@@ -47,7 +47,7 @@ from geartrain.common.write import report_write_errors, write_files_atomically
 from geartrain.engines.base import Engine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks import check_task_named_by_data, get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Cluster, ServicePlacement, load_cluster
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, MeasuredCompute
@@ -395,5 +395,6 @@ def _folder(case: ValidationCase) -> str:
 
 def _load_task(name: str) -> Task:
     """Load a task named in a grid file."""
+    check_task_named_by_data(name)
     with named_by_data():
         return get_task(name)

@@ -23,6 +23,7 @@ from geartrain.cli.output import print_json, print_notes, stderr_progress, stdou
 from geartrain.cli.worker_counts import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import validate_data
+from geartrain.models.tasks import check_task_named_by_data
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,6 +138,9 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
             f"the grid in {str(options.resume)!r} was started with other options: {'; '.join(conflicts)}\n"
             f"  continue with --resume {options.resume} alone, or start a new one in another folder"
         )
+    for name in ("task", "workload"):
+        if saved[name] and name not in explicit_flags:
+            check_task_named_by_data(saved[name])
     restored = {name: saved.get(name, value) for name, value in current.items()}
     return replace(options, **restored, out=options.resume)
 

@@ -15,6 +15,7 @@ from geartrain.common.resource_limits import check_int_range
 from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
 from geartrain.common.usercode.loader import import_user_file
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.common.usercode.trust import check_may_run
 from geartrain.models import WORKLOADS, get_workload
 from geartrain.models.tasks.causal_lm import CausalLM
 from geartrain.models.tasks.characters import Characters
@@ -71,6 +72,12 @@ def get_task(name: str) -> Task:
     if separator and path.endswith(".py"):
         return _load_user_task(Path(path), attribute)
     raise UnknownNameError("task", name, [*TASKS, *WORKLOADS])
+
+
+def check_task_named_by_data(name: str) -> None:
+    """Raise `ConfigurationError` if a task that a data file names can download a model, unless the user trusts it."""
+    if name.partition(":")[0].strip() == CausalLM.name:
+        check_may_run(f"the task {name!r} (it can download a model)")
 
 
 def _parse_task_options(name: str, text: str) -> dict[str, Any]:
