@@ -34,6 +34,9 @@ _BuiltinImplementation = Literal["eager", "sdpa", "grouped_mm", "batched_mm"] | 
 _Size = Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
 _NumLayers = Annotated[int, Field(ge=1, le=_MAX_LAYERS)]
 
+_SIZE_KEYS = ("hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads", "vocab_size")
+_RopeTheta = Annotated[float, Field(gt=0, strict=True, allow_inf_nan=False)] | None
+
 
 @with_config(ConfigDict(extra="allow"))
 class _AnyConfig(TypedDict):
@@ -68,10 +71,26 @@ class _FamilyConfig(_AnyConfig, total=False):
 
 
 def read_config(path: Path) -> Mapping[str, Any]:
-    """Read a configuration file. Raises `TaskError` unless it is a JSON object with a `model_type`."""
-    return validate_json(
-        _AnyConfig, read_text(path, "configuration", TaskError), repr(str(path)), _DESCRIPTION, TaskError
-    )
+    """Read a configuration file. Raises `TaskError` if it has no `model_type` or an invalid size."""
+    source = repr(str(path))
+    config = validate_json(_AnyConfig, read_text(path, "configuration", TaskError), source, _DESCRIPTION, TaskError)
+    _check_common_values(config, source)
+    return config
+
+
+def _check_common_values(value: Any, source: str, key: str = "") -> None:
+    """Reject values from which Transformers would build a meaningless model, also in nested configurations."""
+    name = key.rpartition(".")[2]
+    if isinstance(value, Mapping):
+        for child, item in value.items():
+            _check_common_values(item, source, f"{key}.{child}".lstrip("."))
+    elif isinstance(value, list):
+        for item in value:
+            _check_common_values(item, source, key)
+    elif name == "rope_theta":
+        _check(_RopeTheta, value, source, key)
+    elif name in _SIZE_KEYS and value is not None:
+        _check(_Size, value, source, key)
 
 
 def check_family_config(config: Mapping[str, Any], source: str) -> None:

@@ -81,3 +81,12 @@ def test_edited_config_in_a_folder_is_read_again(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({**QWEN2, "hidden_size": "wide"}))
     with pytest.raises(TaskError, match="hidden_size"):
         get_workload(f"hf:{tmp_path}")
+
+
+@pytest.mark.parametrize("model_type", ["llama", "qwen2"])
+@pytest.mark.parametrize(
+    "change", [{"intermediate_size": 0}, {"rope_theta": True}, {"rope_parameters": {"rope_theta": True}}]
+)
+def test_meaningless_values_are_rejected(load, model_type, change):
+    with pytest.raises(TaskError, match=f"{next(iter(change))}.*: expected"):
+        load({**QWEN2, "model_type": model_type, **change})
