@@ -51,7 +51,7 @@ def valid_files(tmp_path, monkeypatch):
         (PROFILE, "v100.json", "curves.product", [[2, 1], [1, 2]], "[bytes, seconds]"),
         (IMPORT, "trace.json", "traceEvents[1].args.Input Dims", 3, "a list"),
         ("predict --workload hf:llama.json", "llama.json", "tie_word_embeddings", "false", "true or false"),
-        (CONFIG, "qwen2.json", "hidden_size", "64", "int"),
+        (CONFIG, "qwen2.json", "hidden_size", "64", "an integer"),
         (CONFIG, "qwen2.json", "num_hidden_layers", 2**31, "a number less than or equal to 1000"),
     ],
 )
