@@ -161,7 +161,9 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     out = ["--out", str(tmp_path), "--json"]
     (before,) = run_cli_json(capsys, *grid, "--strategies", strategy, "--ranks", "2", *out)
     (after,) = run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--ranks", "3", "--json")
-    assert (before["ranks"], before["steps"], after["ranks"], after["steps"]) == (2, 7, 3, 2)
+    assert (before["ranks"], before["steps"], after["ranks"], after["steps"]) == (2, 7, 3, 7)
+    (resumed_log,) = tmp_path.glob("*--3/steps.jsonl")
+    assert {json.loads(line)["step"] for line in resumed_log.read_text().splitlines()} == {5, 6}
     assert after["final_loss"] == pytest.approx(before["final_loss"], rel=1e-2)
     assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == [after]
 
