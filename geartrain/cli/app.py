@@ -172,9 +172,9 @@ def compare(
     resume: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR",
-            help="Resume the comparison in DIR with its options: finished runs are kept, others start from their last "
-            "checkpoint.",
+            metavar="[DIR]",
+            help="Resume the comparison in DIR, or in --out, with its options: finished runs are kept, others start "
+            "from their last checkpoint.",
         ),
     ] = None,
     checkpoint_every: Annotated[
@@ -458,7 +458,7 @@ def validate(
     ] = None,
     resume: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Resume the validation in DIR; finished runs are kept."),
+        typer.Option(metavar="[DIR]", help="Resume the validation in DIR, or in --out; finished runs are kept."),
     ] = None,
     overwrite: OverwriteFlag = False,
     trust: Trust = False,

@@ -12,6 +12,7 @@ import typer
 from typer.core import TyperGroup
 
 from geartrain.cli.output import print_error
+from geartrain.cli.resume import expand_bare_resume
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
 from geartrain.common.flag_names import keep_flag_names
 from geartrain.common.usercode.exit_guard import intercept_os_exit
@@ -32,6 +33,8 @@ class CommandGroup(TyperGroup):
         """Return the selected command and its arguments, rejecting empty ones."""
         name, command, remaining = super().resolve_command(ctx, args)
         if command is not None:
+            if any("--resume" in parameter.opts for parameter in command.params):
+                remaining = expand_bare_resume(remaining)
             reject_empty_args(command, name, ctx, remaining)
         return name, command, remaining
 

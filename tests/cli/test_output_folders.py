@@ -150,3 +150,16 @@ def test_training_keeps_other_folders_and_writes_ordinary_files():
 def test_folder_deleted_while_saving_is_an_output_error():
     with pytest.raises(OutputError, match="during a run"):
         SharedStateWriter(Path("deleted"), 1, {}).write([0, 1])
+
+
+@pytest.mark.parametrize("command", [COMPARE, "train --task digits --engine simulated --cluster ethernet-1g"])
+def test_resume_takes_a_folder_or_uses_out(command):
+    command += " --steps 2"
+    rejected = {"--resume": "needs a folder", "--resume new": "to resume in 'new'", "--out a --resume b": "two folders"}
+    for flags, message in rejected.items():
+        with pytest.raises(ConfigurationError, match=message):
+            run(f"{command} {flags}")
+    run(f"{command} --out new --resume")
+    assert run(f"{command} --resume --out=new") == run(f"{command} --resume new")
+    with pytest.raises(ConfigurationError, match="--overwrite"):
+        run(f"{command} --out new")

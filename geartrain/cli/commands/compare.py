@@ -20,6 +20,7 @@ from geartrain.api.run import Run, expand_runs
 from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
 from geartrain.cli.launch import run_on_leader
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.cli.resume import resolve_run_folder
 from geartrain.cli.worker_counts import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.read import validate_data
@@ -74,6 +75,9 @@ def compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[s
 
 
 def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str]) -> int:
+    folder = resolve_run_folder(options.out, options.resume)
+    if folder and options.out and not options.overwrite and not (folder / GRID_FILE).exists():
+        options = replace(options, resume=None)
     grid = grid_from_options(restore_options(options, explicit_flags) if options.resume else options)
     grid.check()
     if plot := options.plot:
@@ -131,8 +135,6 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
         for name in current
         if name in explicit_flags and current[name] != saved.get(name)
     ]
-    if options.out is not None and options.out.resolve() != options.resume.resolve():
-        conflicts.append(f"--out {options.out}, there {options.resume}")
     if conflicts:
         raise ConfigurationError(
             f"the grid in {str(options.resume)!r} was started with other options: {'; '.join(conflicts)}\n"

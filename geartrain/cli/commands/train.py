@@ -7,6 +7,9 @@ from typing import Annotated, Any
 
 import typer
 
+from geartrain.cli.resume import resolve_run_folder
+from geartrain.common.errors import ConfigurationError
+
 EPILOG = (
     "Examples:\n\n"
     "geartrain train --task digits --ranks 2 --steps 200 --out runs/digits\n\n"
@@ -23,7 +26,7 @@ def _option(metavar: str, text: str) -> Any:
 def train(
     task: Annotated[str, _option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME.")],
     steps: Annotated[int, _option("N", "Total number of training steps.")],
-    out: Annotated[Path, _option("DIR", "Folder for the checkpoints and the final model.")],
+    out: Annotated[Path | None, _option("DIR", "Folder for the checkpoints and the final model.")] = None,
     strategy: Annotated[str | None, _option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
     ranks: Annotated[
         int | None, _option("N", "Number of workers. (default: the launcher's processes, else one per GPU, else 1)")
@@ -35,7 +38,7 @@ def train(
     checkpoint_every: Annotated[
         int | None, _option("N", "Save a checkpoint every N steps and at the end; 0: never. (default: 500)")
     ] = None,
-    resume: Annotated[bool, typer.Option("--resume", help="Continue from the last checkpoint in --out.")] = False,
+    resume: Annotated[Path | None, _option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")] = None,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an earlier run in --out.")] = False,
     engine: Annotated[str, _option("NAME", "real, or simulated or emulated with --cluster.")] = "real",
     cluster: Annotated[str, _option("NAME|FILE", "The cluster to simulate or emulate.")] = "local",
@@ -51,6 +54,11 @@ def train(
     """
     from geartrain.cli.startup import load_torch
 
+    folder = resolve_run_folder(out, resume)
+    if folder is None:
+        raise ConfigurationError("train needs a folder for the model; give --out DIR, or --resume DIR")
+    if out is None and not folder.is_dir():
+        raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
     load_torch()
     from geartrain.api.train.run import train as run_training
     from geartrain.cli.launch import run_on_leader
@@ -67,9 +75,9 @@ def train(
                 seed=seed,
                 evaluate=evaluate,
                 evaluate_every=evaluate_every,
-                out=out,
+                out=folder,
                 checkpoint_every=checkpoint_every,
-                resume=resume,
+                resume=resume is not None,
                 overwrite=overwrite,
                 engine=engine,
                 cluster=cluster,

@@ -19,6 +19,7 @@ from geartrain.cli.output import (
     stdout_console,
     try_write,
 )
+from geartrain.cli.resume import resolve_run_folder
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.write import output_folder, write_files_atomically
 from geartrain.perf.trace.files import pretty_json
@@ -47,13 +48,9 @@ def validate(options: ValidateOptions, as_json: bool) -> int:
     Returns:
         The exit code: 0 if all targets are met, 1 if one is missed, 2 if nothing could be checked, 130 after Ctrl-C.
     """
-    if options.out and options.resume and options.out.resolve() != options.resume.resolve():
-        raise ConfigurationError(
-            f"--out {options.out} and --resume {options.resume} are two folders; give --resume alone to continue there"
-        )
-    if options.resume and not any((options.resume / name).exists() for name in (RESULT_FILE, CELLS_DIR)):
+    out = resolve_run_folder(options.out, options.resume)
+    if out and not options.out and not any((out / name).exists() for name in (RESULT_FILE, CELLS_DIR)):
         raise ConfigurationError(f"there is no validation to resume in {str(options.resume)!r}; begin one with --out")
-    out = options.resume or options.out
     names = (RESULT_FILE, CELLS_DIR, RUNS_DIR)
     with output_folder(out, names, resume=options.resume is not None, overwrite=options.overwrite):
         return _validate(options, out, as_json)

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import geartrain as gt
@@ -68,6 +69,31 @@ def test_sync_batch_norm_matches_plain_loop_with_uneven_shards():
     )
     with pytest.raises(StrategyError, match="sync_batch_norm"):
         compare(make_task(sync_batch_norm=True), strategies="local_sgd")
+
+
+def normalized_block():
+    return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Tanh())
+
+
+class CheckpointedBlock(nn.Module):
+    def __init__(self, reentrant):
+        super().__init__()
+        self.block, self.reentrant = normalized_block(), reentrant
+
+    def forward(self, inputs):
+        return checkpoint(self.block, inputs, use_reentrant=self.reentrant) if self.training else self.block(inputs)
+
+
+@pytest.mark.parametrize(
+    ("make_block", "strategies"),
+    [
+        (normalized_block, ["fsdp:activation_checkpoint=full", "fsdp:activation_checkpoint=selective"]),
+        (lambda: CheckpointedBlock(reentrant=False), ["ddp", "fsdp"]),
+        (lambda: CheckpointedBlock(reentrant=True), ["ddp", "fsdp"]),
+    ],
+)
+def test_sync_batch_norm_with_activation_checkpointing_matches_plain_loop(make_block, strategies):
+    assert_matches_plain_loop(lambda: network(make_block()), DATA, cross_entropy, strategies, sync_batch_norm=True)
 
 
 def test_autocast_matches_plain_loop():
