@@ -174,3 +174,46 @@ if __name__ == "__main__":
     launched = gt.train(make_task(), strategy="fsdp", batch=8, steps=4)
     torch.testing.assert_close(launched.model.state_dict(), train_plain(4)[0].state_dict())
     print(launched)
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+def test_nan_gradient_in_the_last_step_raises(strategy):
+    task = make_task(loss=lambda model, batch: model(batch[0]).mean() + (model[0].bias * 0).sqrt().sum())
+    with pytest.raises(RunError, match="NaN"):
+        train(task, strategy=strategy, steps=1)
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "diloco:period=2"])
+def test_channels_last_does_not_change_the_result(strategy):
+    def convolution():
+        return nn.Sequential(nn.Unflatten(1, (2, 2, 1)), nn.Conv2d(2, 4, (2, 1), bias=False), nn.Flatten())
+
+    result = train(make_task(model=lambda: convolution().to(memory_format=torch.channels_last)), strategy=strategy)
+    assert result.losses == pytest.approx(train(make_task(model=convolution), strategy=strategy).losses, rel=1e-4)
+
+
+class CountingLinear(nn.Linear):
+    calls = 0
+
+    def forward(self, inputs):
+        self.calls += self.training
+        return super().forward(inputs)
+
+    def get_extra_state(self):
+        return {"calls": self.calls}
+
+    def set_extra_state(self, state):
+        self.calls = state["calls"]
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+def test_extra_state_is_resumed_and_saved(strategy, tmp_path):
+    for steps in (1, 2):
+        train(make_task(model=lambda: CountingLinear(4, 4)), strategy=strategy, steps=steps, out=tmp_path, resume=True)
+    assert torch.load(tmp_path / "model" / "model.pt", weights_only=True)["_extra_state"] == {"calls": 2}
+
+
+def test_fsdp_rejects_sparse_gradients_before_it_starts():
+    task = make_task(model=lambda: nn.Embedding(2, 4, sparse=True), loss=lambda m, b: m((b[0] > 0).long()).mean())
+    with pytest.raises(ConfigurationError, match="sparse=False"):
+        train(task, strategy="fsdp")

@@ -66,6 +66,7 @@ class TrainResult:
         """Save `model` in `folder` and return the folder.
 
         A Hugging Face model is saved with `save_pretrained`. For any other, `model.safetensors` holds its `state_dict`.
+        One with sparse tensors or extra state, which safetensors cannot store, is saved as `model.pt`.
 
         Raises:
             TaskError, OutputError: If the files cannot be written.

@@ -20,6 +20,7 @@ from geartrain.common.torch_compat.operations import at_end_of_backward as at_en
 from geartrain.common.torch_compat.operations import current_graph_task_id as current_graph_task_id
 from geartrain.common.torch_compat.operations import gradient_hooks as gradient_hooks
 from geartrain.common.torch_compat.operations import has_step_hooks as has_step_hooks
+from geartrain.common.torch_compat.operations import hide_loader_worker_info as hide_loader_worker_info
 from geartrain.common.torch_compat.operations import in_backward as in_backward
 from geartrain.common.torch_compat.operations import in_nested_backward as in_nested_backward
 from geartrain.common.torch_compat.operations import is_composite_op as is_composite_op

@@ -173,3 +173,8 @@ def multiply_all(tensors: list[Tensor], factor: float | Tensor) -> None:
         torch._foreach_mul_(tensors, factor.to(tensors[0].device, torch.promote_types(tensors[0].dtype, torch.float32)))
     elif tensors:
         torch._foreach_mul_(tensors, factor)
+
+
+def hide_loader_worker_info(worker_id: int) -> None:
+    """A `worker_init_fn` that makes `get_worker_info()` return None, so that a dataset does not shard itself."""
+    torch.utils.data._utils.worker._worker_info = None

@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from geartrain.common.errors import OutputError, RunError
+from geartrain.common.errors import RunError
 from geartrain.common.write import (
     check_no_symlinks,
     make_folder,
@@ -25,6 +26,7 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.checkpoint.barrier import SaveBarrier
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.context import Context
+from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.worker import Worker
 from geartrain.training.task.definition import Task
 
@@ -38,7 +40,14 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
 
     with uncharged():
         barrier = SaveBarrier(ctx)
-        writer = SharedStateWriter(folder, ctx.rank, {"model": worker.model_state_dict()})
+        state = worker.model_state_dict()
+        for name, _ in worker.model.named_parameters():  # no loss has been computed since the last update
+            if name in state and local_tensor(state[name]).isnan().any():
+                raise RunError(
+                    f"the trained parameter {name!r} contains NaN; lower the learning rate, or check its gradient",
+                    rank=ctx.rank,
+                )
+        writer = SharedStateWriter(folder, ctx.rank, ctx.num_workers, {"model": state})
         writer.announce()
         workers = list(barrier.arrive("model announced", 0))
         writer.write(workers)
@@ -69,6 +78,9 @@ def save_model(task: Task, model: nn.Module, folder: Path) -> None:
         try:
             if callable(save_pretrained := getattr(model, "save_pretrained", None)):
                 save_pretrained(str(folder))
+            elif any(not isinstance(value, Tensor) or value.is_sparse for value in model.state_dict().values()):
+                with (folder / "model.pt").open("wb") as file:  # safetensors stores only dense tensors
+                    torch.save(model.state_dict(), file)
             else:
                 save_file(_independent_tensors(model), folder / "model.safetensors", metadata={"format": "pt"})
         except SafetensorError as error:
@@ -80,11 +92,6 @@ def _independent_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Return the `state_dict` with a copy of tied weights under each name, so that it loads with `strict=True`."""
     tensors, storages = {}, set()
     for name, value in model.state_dict().items():
-        if not isinstance(value, Tensor) or value.is_sparse:
-            raise OutputError(
-                f"safetensors cannot store the model's entry {name!r}, which is not a dense tensor\n"
-                f"  use torch.save on the model, or PyTorch's dcp_to_torch_save on the run's folder {WEIGHTS_DIR!r}"
-            )
         storage = value.untyped_storage().data_ptr()
         tensors[name] = (value.clone() if storage in storages else value).contiguous()
         storages.add(storage)

@@ -196,7 +196,7 @@ class CheckpointManager:
         with uncharged(), _remove_on_failure(checkpoint, self._ctx.rank):
             self._barrier.arrive("ready", steps)
             rank_state = state()
-            writer = SharedStateWriter(checkpoint, self._ctx.rank, rank_state["worker"])
+            writer = SharedStateWriter(checkpoint, self._ctx.rank, self._ctx.num_workers, rank_state["worker"])
             writer.announce()
             workers = list(self._barrier.arrive("announced", steps))
             rank_state["worker"] = writer.write(workers)

@@ -12,6 +12,7 @@ the same values as JSON.
 from __future__ import annotations
 
 import hashlib
+import math
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -39,6 +40,7 @@ from geartrain.training.checkpoint.files import STAGING_DIR, rank_folder
 from geartrain.training.checkpoint.serialization import SharedTensor, read_state, report_invalid_state, write_state
 
 _STRUCTURE_DIR = "structure"
+_DIGEST_CHUNK = 2**20  # elements
 
 
 def _shared_entries(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -77,6 +79,21 @@ def _local_shard(tensor: Tensor) -> Tensor:
     return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
 
 
+def _num_shards(tensor: Tensor) -> int:
+    if not isinstance(tensor, DTensor):
+        return 1
+    return math.prod(tensor.device_mesh.size(dim) for dim, place in enumerate(tensor.placements) if place.is_shard())
+
+
+def _digest(tensor: Tensor) -> str:
+    """Return a hash of the values. They pass through a buffer, because `numpy()` makes a storage non-resizable."""
+    digest = hashlib.sha256(f"{tensor.dtype}{tensor.shape}".encode())
+    buffer = torch.empty(min(tensor.numel(), _DIGEST_CHUNK), dtype=tensor.dtype, device="cpu")
+    for chunk in tensor.reshape(-1).split(_DIGEST_CHUNK):
+        digest.update(buffer[: len(chunk)].copy_(chunk).view(torch.uint8).numpy().data)
+    return digest.hexdigest()
+
+
 class SharedStateWriter:
     """One worker's part in writing a distributed checkpoint.
 
@@ -88,8 +105,8 @@ class SharedStateWriter:
         state: This worker's `Worker.state_dict()`.
     """
 
-    def __init__(self, folder: Path, rank: int, state: Mapping[str, Any]) -> None:
-        self._folder, self._rank, self._state = folder, rank, state
+    def __init__(self, folder: Path, rank: int, num_workers: int, state: Mapping[str, Any]) -> None:
+        self._folder, self._rank, self._num_workers, self._state = folder, rank, num_workers, state
         self._shards: dict[str, tuple[tuple[int, ...], str]] = {}  # offsets and digest, by key
 
     def _staging_folder(self, rank: int) -> Path:
@@ -104,10 +121,8 @@ class SharedStateWriter:
         local = _local_shard(tensor)
         if local.numel() or not tensor.numel():  # uneven sharding leaves some ranks without elements
             (item,) = create_default_local_save_plan({key: tensor}, is_coordinator=True).items
-            digest = hashlib.sha256(f"{local.dtype}{local.shape}".encode())
-            flat = torch.empty(local.numel(), dtype=local.dtype, device="cpu").copy_(local.reshape(-1))
-            digest.update(flat.view(torch.uint8).numpy().data)
-            self._shards[key] = (tuple(item.index.offset or ()), digest.hexdigest())
+            digest = _digest(local) if _num_shards(tensor) < self._num_workers else ""  # only replicas are compared
+            self._shards[key] = (tuple(item.index.offset or ()), digest)
         return SharedTensor()
 
     def write(self, workers: Sequence[int]) -> dict[str, Any]:

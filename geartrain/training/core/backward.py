@@ -63,6 +63,11 @@ def weighted_backward(loss: Tensor, weight: float) -> None:
     run_backward(loss, torch.ones_like(loss) if weight == 1 else torch.full_like(loss, weight))
 
 
+def first_element(tensor: Tensor) -> Tensor:
+    """Return a scalar view of the first element, also of a non-contiguous tensor such as a channels-last weight."""
+    return tensor.as_strided((), ())
+
+
 def is_nonfinite(nonfinite_flag: Tensor) -> bool:
     """Return whether any worker's loss was NaN or infinite in the last step."""
-    return not math.isfinite(nonfinite_flag.detach().view(-1)[0].item())
+    return not math.isfinite(first_element(nonfinite_flag.detach()).item())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import hide_loader_worker_info
 from geartrain.perf.capture.accounting import uncharged
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.pickling import Cloudpickled
@@ -95,6 +95,7 @@ class ShardedBatches(Batches):
                 sampler=zip(itertools.count(self._next_batch), itertools.repeat(self._shard)),
                 num_workers=self.source.loader_workers,
                 collate_fn=_unchanged,
+                worker_init_fn=hide_loader_worker_info if self.source.size is None else None,
                 generator=torch.Generator(),  # otherwise it draws from the generator that dropout uses
             )
             self._prefetched = iter(loader)
@@ -224,7 +225,7 @@ class _IterableReader(_BatchReader):
         return self._samples
 
     def _global_batches(self) -> Iterator[list[Any]]:
-        dataset = copy.deepcopy(self._source.dataset)  # it may have state, and simulated ranks share the original
+        dataset = self._source.copy_dataset()  # it may have state, and simulated ranks share the original
         for epoch in itertools.count():
             if hasattr(dataset, "set_epoch"):
                 dataset.set_epoch(epoch)

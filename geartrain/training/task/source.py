@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields
 from functools import cached_property
@@ -65,6 +66,22 @@ class DataSource:
         """Whether a batch can be loaded by indexing tensors, without running user code."""
         return type(self.dataset) is TensorDataset and self.collate_fn is None
 
+    def copy_dataset(self) -> Any:
+        """Return a deep copy of the dataset. Raises `TaskError` if it cannot be copied."""
+        dataset = self.dataset
+        # Hugging Face streams refer to a global cache, which grows while it is copied in a new thread or process.
+        hub = sys.modules.get("huggingface_hub.hf_file_system")
+        cache = getattr(getattr(hub, "HfFileSystem", None), "_cache", None)
+        try:
+            return copy.deepcopy(dataset, {id(cache): cache})
+        except TypeError as error:
+            if not self._is_lazy:
+                raise TaskError(
+                    f"{self.argument} cannot be copied: {error}; pass a function that creates it"
+                ) from error
+        with fork_rng(0):
+            return self.data()
+
     def load(self, indices: Tensor) -> Any:
         """Return the collated samples of a map-style dataset at the given 1D `indices`."""
         dataset = self.dataset
@@ -84,7 +101,7 @@ class DataSource:
             for indices in torch.arange(self.size).split(batch_size):
                 yield Batch(self.load(indices), len(indices))
             return
-        stream = (sample for sample in copy.deepcopy(self.dataset))  # iterating may change the dataset's state
+        stream = (sample for sample in self.copy_dataset())  # iterating may change the dataset's state
         while samples := list(itertools.islice(stream, batch_size)):
             yield Batch(self.collate(samples), len(samples))
 

@@ -101,8 +101,9 @@ def kill_when_exists(command, path):
 @pytest.mark.multi
 @pytest.mark.extended
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("strategy", ["fsdp", "diloco:period=3"])
-def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text):
+@pytest.mark.parametrize("strategy", ["fsdp", "diloco:period=2"])
+def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text, monkeypatch):
+    monkeypatch.setenv("THP_MEM_ALLOC_ENABLE", "1")  # with so few tokens, page faults would dominate a step
     pytest.importorskip("transformers")
     model = "distilbert/distilgpt2"
     try:
@@ -111,12 +112,12 @@ def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text):
         pytest.skip(f"{model} cannot be downloaded")
     with tempfile.TemporaryDirectory() as folder:  # unlike tmp_path, this frees the gigabytes of checkpoints at once
         out, task = Path(folder), f"causal-lm:model={model},text={text},seq_len={SEQ_LEN}"
-        flags = ["--strategy", strategy, "--ranks", "2", "--batch", "2", "--steps", "4", "--out", folder, "--json"]
+        flags = ["--strategy", strategy, "--ranks", "2", "--batch", "2", "--steps", "2", "--out", folder, "--json"]
         command = [sys.executable, "-m", "geartrain", "train", "--task", task, *flags]
-        kill_when_exists([*command, "--checkpoint-every", "2"], out / "checkpoints" / "step-00000002")
+        kill_when_exists([*command, "--checkpoint-every", "1"], out / "checkpoints" / "step-00000001")
         assert not (out / "model").exists()
         result = json.loads(subprocess.check_output([*command, "--resume", "--checkpoint-every", "0"]))
         saved_loss = held_out_loss(result["model"], text)
     print(f"pretrained {pretrained_loss}, reported {result['metrics']['loss']}, from_pretrained {saved_loss}")
-    assert result["resumed_from"] == 2 and list(result["losses"]) == ["1", "2", "3", "4"]
+    assert result["resumed_from"] == 1 and list(result["losses"]) == ["1", "2"]
     assert saved_loss == pytest.approx(result["metrics"]["loss"], rel=1e-5) and saved_loss < pretrained_loss

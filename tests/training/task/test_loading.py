@@ -2,12 +2,13 @@
 
 import random
 from collections import UserDict
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from geartrain.common.errors import TaskError
 from geartrain.training.task.batch import Batch
@@ -60,7 +61,8 @@ def test_hugging_face_dataset_matches_dataloader(streaming):
     dataset = (dataset.to_iterable_dataset() if streaming else dataset).with_format("torch")
     batches = make_task(train_data=dataset, shuffle=False).batches(1, 2, 4, 0)
     for expected in 2 * list(DataLoader(dataset, batch_size=4, drop_last=True)):
-        data = batches.take().data
+        with ThreadPoolExecutor() as thread:  # like a simulated rank
+            data = thread.submit(batches.take).result().data
         assert torch.equal(data["x"], expected["x"][2:]) and data["text"] == expected["text"][2:]
 
 
@@ -84,3 +86,29 @@ def test_split_batch_makes_shards_and_microbatches():
         make_task(**graph).example_batch(8).split(2)
     task = make_task(**graph, split_batch=lambda batch, start, stop: (batch[0], batch[1][::-1][start:stop]))
     assert [part.data[1] for part in task.batches(1, 2, 8, 0).take().split(2)] == [[0, 1], [2, 3]]
+
+
+class SelfShardingStream(IterableDataset):
+    """Shards by loader worker, as PyTorch recommends and Hugging Face streams do."""
+
+    def __iter__(self):
+        worker = get_worker_info()
+        return iter(range(worker.id, 8, worker.num_workers) if worker else range(8))
+
+
+@pytest.mark.multi
+def test_loader_workers_skip_no_samples_of_a_stream():
+    batches = make_task(train_data=SelfShardingStream(), loader_workers=2).batches(0, 1, 4, 0)
+    with batches.prefetching():
+        assert take(batches, 2) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
+def test_stream_that_cannot_be_copied_is_created_again():
+    def create():
+        stream = SelfShardingStream()
+        stream.reader = (line for line in "ab")
+        return stream
+
+    assert take(make_task(train_data=create).batches(0, 1, 2, 0), 1) == [[0, 1]]
+    with pytest.raises(TaskError, match="pass a function"):
+        make_task(train_data=create()).example_batch(2)

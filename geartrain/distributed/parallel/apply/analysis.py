@@ -86,6 +86,8 @@ class ModelAnalysis:
         self.model = model = self.deferred.model
         self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
         layout.check_overrides(self.blocks)
+        if layout.world_size > layout.pp:
+            _reject_sparse_gradients(model)
         self._dtypes, self._batch = compute_dtypes(model, layout), task.example_batch(_PROBE_SAMPLES).to(device)
         cast_inputs = _CastInputs(self._param_dtype)
         if self._param_dtype:
@@ -173,6 +175,12 @@ class _CastInputs:
 
 def _reject_backward(_: None) -> NoReturn:
     raise StrategyError("the loss function computes gradients itself, which a sharded model cannot do.\n  use ddp")
+
+
+def _reject_sparse_gradients(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse and module.weight.requires_grad:
+            raise StrategyError(f"the sparse gradient of {name!r} cannot be reduced.\n  create it with sparse=False")
 
 
 def _check_task_options(task: Task, layout: ParallelLayout) -> None:

@@ -95,10 +95,35 @@ def intercept_blocks(model: nn.Module, names: Sequence[str], handler: Callable[.
         yield
 
 
+@contextmanager
+def preserved_counters(model: nn.Module) -> Iterator[None]:
+    """Undo the block's changes to Python numbers and flags in modules, such as a count of forward passes.
+
+    A module that also replaced other attributes is left alone, because its numbers may describe a cache.
+    """
+
+    def members(module: nn.Module) -> dict[str, Any]:
+        return {**vars(module), **dict(module.named_buffers(recurse=False))}
+
+    saved = [(module, members(module)) for module in model.modules()]
+    yield
+    for module, before in saved:
+        changed = {name: value for name, value in members(module).items() if value is not before.get(name)}
+        if all(isinstance(value, int | float) for value in changed.values()):
+            for name in changed:
+                del vars(module)[name]
+            vars(module).update({name: before[name] for name in changed if name in before})
+
+
 def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Tensor]) -> ForwardTrace:
     """Run `loss()` once and return its data flow. The model is left unchanged."""
     tracker = _DependencyTracker(model)
-    with preserved_buffers(model) as changed, intercept_blocks(model, blocks, tracker.call_block), tracker:
+    with (
+        preserved_counters(model),
+        preserved_buffers(model) as changed,
+        intercept_blocks(model, blocks, tracker.call_block),
+        tracker,
+    ):
         tracker.trace.loss_reads = tracker.dependencies(loss())
     tracker.trace.changed_buffers = changed
     return tracker.trace

@@ -19,6 +19,7 @@ from torch.func import functional_call
 
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.training.authoring import Context, Task
+from geartrain.training.core.backward import first_element
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.optimizer_step import OptimizerStep
 
@@ -125,7 +126,7 @@ class GearTrainer:
             if value.is_meta or not value.isnan():
                 return  # do not create a gradient for an unused parameter
             nonfinite_flag.grad = torch.zeros_like(nonfinite_flag)
-        nonfinite_flag.grad.view(-1)[0] += value
+        first_element(nonfinite_flag.grad).add_(value)
 
     @torch.no_grad()
     def update(self) -> None:
@@ -164,7 +165,7 @@ class GearTrainer:
         """A scalar that is 0, or NaN after an update with a non-finite loss; None for a frozen gear."""
         if self._nonfinite_flag is None:
             return None
-        element = self._nonfinite_flag.detach().view(-1)[0]
+        element = first_element(self._nonfinite_flag.detach())
         return element - element
 
     def state_dict(self) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from geartrain.perf.workload.spec import Block
 from geartrain.strategies.model_parallel.gear.components import ForwardRecord, GearTrainer, StageBoundary, sample_range
 from geartrain.strategies.model_parallel.gear.planning import GearPlan
 from geartrain.training.authoring import Batch, Batches, Context, StepResult, Task, Worker
-from geartrain.training.core.backward import find_nonfinite_flag_param
+from geartrain.training.core.backward import find_nonfinite_flag_param, first_element
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class StageRunner:
         for trainer in self.trainers:
             flag = trainer.nonfinite_value
             if flag is not None:
-                self.nonfinite_flag.view(-1)[0] += flag
+                first_element(self.nonfinite_flag).add_(flag)
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model.state_dict(), "gears": [trainer.state_dict() for trainer in self.trainers]}

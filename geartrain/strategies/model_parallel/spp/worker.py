@@ -19,7 +19,7 @@ from geartrain.perf.capture.accounting import uncharged
 from geartrain.perf.graph.schedules import ScheduleTable
 from geartrain.perf.workload.stages import merge_tied_blocks
 from geartrain.training.authoring import Batch, Batches, Context, StepResult, StrategyError, Task, Worker
-from geartrain.training.core.backward import find_nonfinite_flag_param
+from geartrain.training.core.backward import find_nonfinite_flag_param, first_element
 from geartrain.training.core.buckets import is_unused, trainable_parameters
 from geartrain.training.core.optimizer_step import OptimizerStep
 
@@ -156,7 +156,7 @@ class SPPWorker(Worker):
     @torch.no_grad()
     def _set_nonfinite_flag(self, nonfinite_flag: Tensor) -> None:
         """Add 0 or NaN to the parameter element that the trainer checks, whichever stage owns it."""
-        self._nonfinite_flag.view(-1)[:1].add_(nonfinite_flag)
+        first_element(self._nonfinite_flag).view(1).add_(nonfinite_flag)
 
     # --- the whole model --------------------------------------------------------------------------------------------
 
