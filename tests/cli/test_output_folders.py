@@ -149,7 +149,7 @@ def test_training_keeps_other_folders_and_writes_ordinary_files():
 
 def test_folder_deleted_while_saving_is_an_output_error():
     with pytest.raises(OutputError, match="during a run"):
-        SharedStateWriter(Path("deleted"), 1, {}).write([0, 1])
+        SharedStateWriter(Path("deleted"), 1, 2, {}).write([0, 1])
 
 
 @pytest.mark.parametrize("command", [COMPARE, "train --task digits --engine simulated --cluster ethernet-1g"])

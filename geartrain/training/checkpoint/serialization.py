@@ -45,7 +45,8 @@ def write_state(folder: Path, state: Mapping[str, Any]) -> None:
         OutputError: If the files cannot be written.
     """
     tensors: dict[str, Tensor] = {}
-    text = dump_tagged_json(state, lambda value: _encode_object(value, tensors))
+    storages: set[int] = set()
+    text = dump_tagged_json(state, lambda value: _encode_object(value, tensors, storages))
     with report_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
     write_files_atomically({folder / STATE_FILE: text})
@@ -59,14 +60,19 @@ def write_state(folder: Path, state: Mapping[str, Any]) -> None:
             os.fsync(file.fileno())
 
 
-def _encode_object(value: Any, tensors: dict[str, Tensor]) -> dict[str, Any]:
+def _encode_object(value: Any, tensors: dict[str, Tensor], storages: set[int]) -> dict[str, Any]:
     if isinstance(value, SharedTensor):
         return {"$shared": value.local}
     if isinstance(value, Tensor) and value.is_sparse:
         return {"$sparse": [value.to_dense(), value.sparse_dim()]}
     if isinstance(value, Tensor):
-        name = str(len(tensors))  # copied, because safetensors rejects views and tensors that share memory
-        tensors[name] = value.detach().to("cpu", copy=True).contiguous()
+        name = str(len(tensors))
+        tensor = value.detach().cpu().contiguous().resolve_conj()
+        storage = tensor.untyped_storage()
+        # safetensors rejects views and tensors that share memory.
+        is_shared = storage.data_ptr() in storages or storage.nbytes() != tensor.nbytes
+        tensors[name] = tensor.clone() if is_shared else tensor
+        storages.add(storage.data_ptr())
         return {"$tensor": name}
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
         return {"$array": torch.from_numpy(np.array(value))}

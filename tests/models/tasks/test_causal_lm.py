@@ -1,6 +1,7 @@
 """Fine-tunes causal language models, and checks the saved result with Transformers alone."""
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -11,8 +12,10 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
+from typer.testing import CliRunner
 
 import geartrain as gt
+from geartrain.cli.app import app
 from geartrain.common.errors import TaskError
 from geartrain.models.tasks import get_task
 
@@ -86,7 +89,8 @@ def test_invalid_options_raise(tiny_model, text, tmp_path):
 
 
 def kill_when_exists(command, path):
-    with subprocess.Popen(command) as process:
+    # Huge pages: with so few tokens, page faults would dominate a step.
+    with subprocess.Popen(command, env={**os.environ, "THP_MEM_ALLOC_ENABLE": "1"}) as process:
         try:
             while not path.exists():
                 assert process.poll() is None, "the run ended before its first checkpoint"
@@ -102,8 +106,7 @@ def kill_when_exists(command, path):
 @pytest.mark.extended
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("strategy", ["fsdp", "diloco:period=2"])
-def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text, monkeypatch):
-    monkeypatch.setenv("THP_MEM_ALLOC_ENABLE", "1")  # with so few tokens, page faults would dominate a step
+def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text):
     pytest.importorskip("transformers")
     model = "distilbert/distilgpt2"
     try:
@@ -116,7 +119,8 @@ def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text, monkeypatch):
         command = [sys.executable, "-m", "geartrain", "train", "--task", task, *flags]
         kill_when_exists([*command, "--checkpoint-every", "1"], out / "checkpoints" / "step-00000001")
         assert not (out / "model").exists()
-        result = json.loads(subprocess.check_output([*command, "--resume", "--checkpoint-every", "0"]))
+        resumed = CliRunner().invoke(app, [*command[3:], "--resume", "--checkpoint-every", "0"], catch_exceptions=False)
+        result = json.loads(resumed.stdout)
         saved_loss = held_out_loss(result["model"], text)
     print(f"pretrained {pretrained_loss}, reported {result['metrics']['loss']}, from_pretrained {saved_loss}")
     assert result["resumed_from"] == 1 and list(result["losses"]) == ["1", "2"]
